@@ -215,6 +215,7 @@ pub(crate) fn self_registration(self_entries: &SelfEntries, state: &State) -> Ve
                 .client
                 .clone()
                 .or_else(|| existing.client.clone()),
+            coordinate: existing.coordinate.clone(),
             ..self_entries.node.clone()
         } != **existing
     });

@@ -33,7 +33,8 @@ impl SnapshotContents {
     /// restores this snapshot identically.
     pub fn min_cluster_version(&self) -> u32 {
         let versions = self.state.services().map(|service| service.min_cluster_version());
-        versions.max().unwrap_or(0)
+        let nodes = self.state.nodes().map(|node| node.min_cluster_version());
+        versions.chain(nodes).max().unwrap_or(0)
     }
 }
 

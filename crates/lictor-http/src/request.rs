@@ -14,7 +14,6 @@ pub(crate) mod form_body;
 pub(crate) mod key_glob;
 pub(crate) mod kv_extensions;
 pub(crate) mod limits;
-pub(crate) mod network_coordinates;
 pub(crate) mod origin_check;
 pub(crate) mod path;
 pub(crate) mod position;

@@ -5,16 +5,18 @@ use prost::Message;
 
 use crate::limits::ENTRY_MAX_BYTES;
 pub use crate::v1::entry::Command;
-use crate::v1::{Author, KvLockEnqueue, KvSetTtl, ServiceRow, ServiceTxnOp, txn_op};
+use crate::v1::{Author, AutopilotRow, KvLockEnqueue, KvSetTtl, NodeRow, ServiceRow, ServiceTxnOp, txn_op};
 
 /// The highest cluster version that this build supports.
 ///
 /// The members of a cluster agree on a version that all of them support, and never write a command that needs
 /// a higher one.
 ///
+/// Version 2 adds network coordinates, and the autopilot settings of Consul Enterprise.
+///
 /// Every release supports version 1. Negative service ports require it, although no release has a lower version.
 /// The simulator runs servers that are limited to version 0, and so tests rolling upgrades with a real command.
-pub const CLUSTER_VERSION_MAX: u32 = 1;
+pub const CLUSTER_VERSION_MAX: u32 = 2;
 
 /// The first byte of an encoded Raft log entry: the protobuf tag of its `kind` field. The kind is below 128,
 /// so it fills the second byte.
@@ -92,6 +94,7 @@ impl Command {
                 });
                 services.map(ServiceRow::min_cluster_version).max().unwrap_or(0)
             }
+            Self::CoordinateSet(_) => 2,
             _ => 0,
         }
     }
@@ -185,6 +188,26 @@ impl Command {
             Self::KvRetentionDelete(_) => 101,
             Self::KvHistoryPurge(_) => 102,
             Self::KvHistoryTick(_) => 103,
+            Self::CoordinateSet(_) => 104,
+        }
+    }
+}
+
+impl NodeRow {
+    /// Returns the lowest cluster version that supports this node.
+    pub fn min_cluster_version(&self) -> u32 {
+        if self.coordinate.is_some() { 2 } else { 0 }
+    }
+}
+
+impl AutopilotRow {
+    /// Returns the lowest cluster version that supports these settings.
+    pub fn min_cluster_version(&self) -> u32 {
+        let has_tags = !self.redundancy_zone_tag.is_empty() || !self.upgrade_version_tag.is_empty();
+        if has_tags || self.disable_upgrade_migration {
+            2
+        } else {
+            0
         }
     }
 }

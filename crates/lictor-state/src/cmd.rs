@@ -144,6 +144,7 @@ impl<'a> Apply<'a> {
                 self.deregister(deregister);
                 Ok(true)
             }
+            Command::CoordinateSet(set) => Ok(self.set_coordinate(set)),
             Command::KvSetTtl(set) => Ok(self.kv_set_ttl(set)),
             Command::KvExpire(expire) => {
                 self.kv_expire(expire);

@@ -16,6 +16,7 @@ impl State {
             | Command::KvSetTtl(_)
             | Command::SessionCreate(_)
             | Command::PreparedQuerySet(_)
+            | Command::CoordinateSet(_)
             | Command::AclSet(_)
             | Command::Adopt(_)
             | Command::Restore(_) => false,

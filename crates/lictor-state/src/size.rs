@@ -183,6 +183,7 @@ impl State {
             | Command::KvRetentionDelete(_)
             | Command::KvHistoryPurge(_)
             | Command::KvHistoryTick(_)
+            | Command::CoordinateSet(_)
             | Command::SessionDestroy(_)
             | Command::SessionTtlMinSet(_)
             | Command::ReapTombstones(_)

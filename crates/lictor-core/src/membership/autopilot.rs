@@ -45,6 +45,12 @@ pub struct AutopilotConfig {
     pub min_quorum: u32,
     /// Time that a learner must stay healthy before it is promoted to voter.
     pub server_stabilization_time: Duration,
+    /// Consul Enterprise's `RedundancyZoneTag`, which is stored and has no effect.
+    pub redundancy_zone_tag: String,
+    /// Consul Enterprise's `DisableUpgradeMigration`, which is stored and has no effect.
+    pub disable_upgrade_migration: bool,
+    /// Consul Enterprise's `UpgradeVersionTag`, which is stored and has no effect.
+    pub upgrade_version_tag: String,
 }
 
 impl Default for AutopilotConfig {
@@ -55,6 +61,9 @@ impl Default for AutopilotConfig {
             max_trailing_logs: 250,
             min_quorum: 0,
             server_stabilization_time: Duration::from_secs(10),
+            redundancy_zone_tag: String::new(),
+            disable_upgrade_migration: false,
+            upgrade_version_tag: String::new(),
         }
     }
 }
@@ -67,6 +76,9 @@ impl From<&AutopilotRow> for AutopilotConfig {
             max_trailing_logs: row.max_trailing_logs,
             min_quorum: row.min_quorum,
             server_stabilization_time: Duration::from_nanos(row.server_stabilization_time_nanos),
+            redundancy_zone_tag: row.redundancy_zone_tag.clone(),
+            disable_upgrade_migration: row.disable_upgrade_migration,
+            upgrade_version_tag: row.upgrade_version_tag.clone(),
         }
     }
 }
@@ -80,6 +92,9 @@ impl From<&AutopilotConfig> for AutopilotRow {
             max_trailing_logs: config.max_trailing_logs,
             min_quorum: config.min_quorum,
             server_stabilization_time_nanos: nanos(config.server_stabilization_time),
+            redundancy_zone_tag: config.redundancy_zone_tag.clone(),
+            disable_upgrade_migration: config.disable_upgrade_migration,
+            upgrade_version_tag: config.upgrade_version_tag.clone(),
             create_index: 0,
             modify_index: 0,
         }

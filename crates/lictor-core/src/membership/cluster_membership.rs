@@ -59,7 +59,7 @@ impl ClusterMembership {
     #[must_use]
     pub fn with_sole_member(&self, server: ServerRow) -> Self {
         Self {
-            autopilot: self.autopilot,
+            autopilot: self.autopilot.clone(),
             ..Self::initial([server])
         }
     }
@@ -98,7 +98,7 @@ impl ClusterMembership {
         Members {
             raft: self.members.encode().into(),
             servers: self.servers.values().cloned().collect(),
-            autopilot: self.autopilot,
+            autopilot: self.autopilot.clone(),
             removed_by_operator: self.removed.clone(),
             departed: self.departed.clone(),
             cluster_version: self.version,
@@ -215,7 +215,7 @@ impl ClusterMembership {
     /// if the check-and-set of the autopilot settings failed.
     pub fn apply_change(&self, members: Membership, index: LogIndex, context: &[u8]) -> (Self, bool) {
         let mut servers = self.servers.clone();
-        let mut autopilot = self.autopilot;
+        let mut autopilot = self.autopilot.clone();
         let mut removed = self.removed.clone();
         let (mut version, mut is_applied) = (self.version, true);
         // Decoding the change's context should not fail: one written by an incompatible build is rejected
@@ -263,7 +263,7 @@ pub(crate) fn max_common_version<'a>(servers: impl Iterator<Item = &'a ServerRow
 }
 
 fn set_autopilot(autopilot: &mut Option<AutopilotRow>, set: SetAutopilot, index: LogIndex) -> bool {
-    let current_index = autopilot.map_or(0, |row| row.modify_index);
+    let current_index = autopilot.as_ref().map_or(0, |row| row.modify_index);
     let Some(requested) = set
         .autopilot
         .filter(|_| set.cas.is_none_or(|cas| cas == current_index))
@@ -271,7 +271,7 @@ fn set_autopilot(autopilot: &mut Option<AutopilotRow>, set: SetAutopilot, index:
         return false;
     };
     *autopilot = Some(AutopilotRow {
-        create_index: autopilot.map_or(index.0, |row| row.create_index),
+        create_index: autopilot.as_ref().map_or(index.0, |row| row.create_index),
         modify_index: index.0,
         ..requested
     });
@@ -433,7 +433,7 @@ mod tests {
             ..AutopilotRow::default()
         };
         let before = ClusterMembership {
-            autopilot: Some(autopilot),
+            autopilot: Some(autopilot.clone()),
             ..ClusterMembership::initial([1, 2, 3].map(server))
         };
 
@@ -463,7 +463,7 @@ mod tests {
             let (after, is_applied) =
                 membership.apply_change(members, LogIndex(index), &context.encode_to_vec());
             membership = ClusterMembership::decode(&after.encode()).unwrap();
-            let row = membership.autopilot().copied().unwrap_or_default();
+            let row = membership.autopilot().cloned().unwrap_or_default();
             (is_applied, row.min_quorum, row.create_index, row.modify_index)
         };
 

@@ -22,7 +22,6 @@ use super::api_options::Options;
 use super::audit::Audit;
 use super::effects::{GuardedAgent, GuardedNode};
 use super::limits::Limits;
-use super::network_coordinates::Coordinates;
 use super::rate_limit::{RateClass, RateLimiter};
 use super::response_cache::ResponseCache;
 use crate::response::encoder_thread_pool::WriterPool;
@@ -54,7 +53,6 @@ pub(crate) struct ApiState {
     pub(crate) acl: Acl,
     pub(crate) audit: Option<Arc<Audit>>,
     pub(crate) response_cache: ResponseCache,
-    pub(crate) coordinates: Coordinates,
     /// The open server-sent event streams.
     pub(crate) streams: Quota,
     /// The entries of the watch registry that requests with ACLs hold.
@@ -97,7 +95,6 @@ impl ApiState {
             acl,
             audit: audit.map(Arc::new),
             response_cache: ResponseCache::default(),
-            coordinates: Coordinates::default(),
             streams: Quota::default(),
             watches: Quota::default(),
             backups: Quota::default(),

@@ -111,17 +111,11 @@ pub(crate) struct Sharing<'a> {
     /// The index of the last change that can affect the response. Unlike [`View::index`], it must never return to an
     /// earlier value, and must count the changes to hidden rows.
     pub(crate) index: u64,
-    /// The version of any data outside the state.
-    pub(crate) variant: u64,
 }
 
 impl<'a> Sharing<'a> {
     pub(crate) fn new(scope: ReadScope<'a>, index: u64) -> Self {
-        Self {
-            scope,
-            index,
-            variant: 0,
-        }
+        Self { scope, index }
     }
 
     /// Returns the sharing of a response that any change can affect.
@@ -230,7 +224,7 @@ async fn respond(ctx: &RequestContext, view: &impl View, due: Due) -> Result<Rep
         let sharing = view.sharing(state, due.is_woken)?;
         let version = Version {
             index: sharing.index,
-            variant: sharing.variant.max(due.since),
+            variant: due.since,
         };
         ctx.cache_lookup(state, sharing.scope, version, due.is_woken)
     };

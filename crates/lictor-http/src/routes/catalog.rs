@@ -357,6 +357,7 @@ fn changes_node(existing: Option<&Arc<NodeRow>>, requested: &NodeRow) -> bool {
         let same = NodeRow {
             create_index: requested.create_index,
             modify_index: requested.modify_index,
+            coordinate: None,
             ..(**existing).clone()
         };
         same != *requested

@@ -1,19 +1,20 @@
 //! Handlers for `/v1/coordinate`.
 //!
 //! Lictor does not measure round-trip times. Every node is at the origin, with the initial error of a new
-//! node, unless a client sets its coordinate. Such updates are held only in this server's memory and affect
+//! node, unless a client sets its coordinate. Such a coordinate is stored with the node, and affects
 //! nothing else.
 
 use hyper::StatusCode;
 use lictor_node::Topic;
+use lictor_proto::Command;
 use lictor_proto::go_json::{self, Object};
+use lictor_proto::v1::{CoordinateSet, NodeRow};
 use lictor_state::{State, WatchScope};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
 use crate::request::acl::ReadScope;
 use crate::request::acl::{Access, Resource};
-use crate::request::api_state::ApiState;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::json_list_encoder::{self, ListWriter};
@@ -21,6 +22,7 @@ use crate::response::reply::Reply;
 use crate::routes::blocking_query;
 use crate::routes::blocking_query::FnView;
 use crate::routes::blocking_query::Sharing;
+use crate::routes::catalog_acl;
 use crate::wire::json;
 
 /// Maximum body size of a coordinate update.
@@ -32,9 +34,19 @@ fn origin() -> Value {
     json!({"Vec": [0, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 1.0e-5})
 }
 
-fn node_coordinate(api: &ApiState, node: &str) -> Value {
-    let stored = api.coordinates.get(node);
-    json!({"Node": node, "Segment": "", "Coord": stored.unwrap_or_else(origin)})
+fn node_coordinate(node: &NodeRow) -> Value {
+    let stored = (node.coordinate.as_ref()).and_then(|stored| serde_json::from_str(&stored.json).ok());
+    json!({"Node": node.node, "Segment": "", "Coord": stored.unwrap_or_else(origin)})
+}
+
+/// Returns the index at which a node's coordinate was last set, or 0.
+fn coordinate_index(node: &Arc<NodeRow>) -> u64 {
+    node.coordinate.as_ref().map_or(0, |stored| stored.modify_index)
+}
+
+/// Returns the index of the last change to any node or coordinate.
+fn list_index(state: &State) -> u64 {
+    (state.nodes().map(coordinate_index)).fold(state.scope_index(WatchScope::Nodes).0, u64::max)
 }
 
 /// Handles `PUT /v1/coordinate/update`.
@@ -44,15 +56,15 @@ pub(crate) async fn update(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let (node, coordinate) = decode_update(body).map_err(|cause| ApiError::decode(&cause))?;
     ctx.reject_enterprise_params()?;
     ctx.check_datacenter()?;
-    let permit = ctx.permit(Resource::Node(&node))?;
+    let permit = catalog_acl::authorize_node(&ctx, &node, "")?;
     let dimensions = coordinate["Vec"].as_array().map_or(0, Vec::len);
     if dimensions != DIMENSIONS {
         return Err(ApiError::internal("incompatible coordinate"));
     }
-    permit.confirm().await?;
-    ctx.api
-        .coordinates
-        .put(&permit, &ctx.api.node.view(), &node, coordinate);
+    let json = coordinate.to_string();
+    let command = Command::CoordinateSet(CoordinateSet { node, json });
+    // As in Consul, the coordinate of an unknown node is dropped without an error.
+    ctx.api.node.propose_if(&permit, command, false).await??;
     Ok(Reply::empty_json())
 }
 
@@ -96,15 +108,15 @@ pub(crate) async fn nodes(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
     let view = FnView {
-        index: |state: &State| state.scope_index(WatchScope::Nodes).0,
+        index: list_index,
         render: |state: &Arc<State>| {
-            let (state, api, reader) = (Arc::clone(state), Arc::clone(&ctx.api), ctx.authz().clone());
+            let (state, reader) = (Arc::clone(state), ctx.authz().clone());
             json_list_encoder::json_array(async move |mut out: ListWriter| {
-                let updates = api.coordinates.version();
                 for node in state.nodes() {
                     if reader.can_read(Resource::Node(&node.node)) {
-                        let write = |text: &mut _| json::push(text, &node_coordinate(&api, &node.node));
-                        out.reusable_entry((&node.node, updates), write).await;
+                        let write = |text: &mut _| json::push(text, &node_coordinate(node));
+                        out.reusable_entry((&node.node, coordinate_index(node)), write)
+                            .await;
                     } else {
                         out.skip_row().await;
                     }
@@ -113,10 +125,7 @@ pub(crate) async fn nodes(ctx: RequestContext) -> Result<Reply, ApiError> {
             })
         },
     };
-    let view = view.shared(|state| Sharing {
-        variant: ctx.api.coordinates.version(),
-        ..Sharing::new(ReadScope::Catalog, state.scope_index(WatchScope::Nodes).0)
-    });
+    let view = view.shared(|state| Sharing::new(ReadScope::Catalog, list_index(state)));
     blocking_query::read(&ctx, options, &[Topic::Row(WatchScope::Nodes, b"")], &view).await
 }
 
@@ -139,12 +148,17 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
         return Ok(Reply::empty(StatusCode::NOT_FOUND));
     }
     let view = FnView {
-        index: |state: &State| state.node_index(&name).0,
+        index: |state: &State| {
+            state
+                .node_index(&name)
+                .0
+                .max(state.node(&name).map_or(0, coordinate_index))
+        },
         render: |state: &Arc<State>| {
             let node = state.node(&name).filter(|node| can_read(&ctx, &node.node));
             Reply::json(
                 &node
-                    .map(|node| node_coordinate(&ctx.api, &node.node))
+                    .map(|node| node_coordinate(node))
                     .into_iter()
                     .collect::<Vec<_>>(),
             )

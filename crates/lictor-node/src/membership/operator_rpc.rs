@@ -7,7 +7,8 @@ use lictor_core::{AutopilotConfig, MemberRequest, ProposeError};
 use lictor_proto::v1::operator_reply::Result as Done;
 use lictor_proto::v1::operator_request::Operation;
 use lictor_proto::v1::{
-    ClusterHealthReport, MembersContext, OperatorReply, OperatorRequest, ServerHealthReport, SetAutopilot,
+    AutopilotRow, ClusterHealthReport, MembersContext, OperatorReply, OperatorRequest, ServerHealthReport,
+    SetAutopilot,
 };
 use lictor_proto::{LogIndex, RaftId};
 use lictor_raft::{DiskStatus, Input, MemberChange};
@@ -55,8 +56,10 @@ impl Members {
         config: &AutopilotConfig,
         cas: Option<u64>,
     ) -> Result<bool, ProposeError> {
+        let row = AutopilotRow::from(config);
+        self.replica.check_cluster_version(row.min_cluster_version())?;
         let set = SetAutopilot {
-            autopilot: Some(config.into()),
+            autopilot: Some(row),
             cas,
         };
         let done = self
@@ -84,7 +87,7 @@ impl Members {
         let reply = self
             .transport
             .forward_to_leader_if(check, rpc_kind::OPERATOR, &request, retry, || {
-                self.handle_operator(request)
+                self.handle_operator(request.clone())
             })
             .await?;
         // The operation has taken effect even if this server does not catch up before the deadline.

@@ -33,4 +33,5 @@
     (101, "kv_retention_delete"),
     (102, "kv_history_purge"),
     (103, "kv_history_tick"),
+    (104, "coordinate_set"),
 ]

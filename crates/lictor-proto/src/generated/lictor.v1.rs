@@ -14,7 +14,7 @@ pub struct Entry {
     /// The lowest cluster version that supports this entry.
     #[prost(uint32, tag = "3")]
     pub required_version: u32,
-    #[prost(oneof = "entry::Command", tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 50, 51, 70, 60, 61, 40, 41, 42, 43, 44, 45, 46, 80, 81, 82, 90, 95, 100, 101, 102, 103")]
+    #[prost(oneof = "entry::Command", tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 50, 51, 70, 60, 61, 40, 41, 42, 43, 44, 45, 46, 80, 81, 82, 90, 95, 100, 101, 102, 103, 104")]
     pub command: ::core::option::Option<entry::Command>,
 }
 /// Nested message and enum types in `Entry`.
@@ -89,6 +89,8 @@ pub mod entry {
         KvHistoryPurge(super::KvHistoryPurge),
         #[prost(message, tag = "103")]
         KvHistoryTick(super::KvHistoryTick),
+        #[prost(message, tag = "104")]
+        CoordinateSet(super::CoordinateSet),
     }
 }
 /// Makes every server hash its state as of this Raft log entry, so that the hashes can be compared to detect
@@ -828,6 +830,28 @@ pub struct NodeRow {
     /// Set if the node belongs to a client agent, whose liveness the leader monitors.
     #[prost(message, optional, tag = "60")]
     pub client: ::core::option::Option<ClientAgent>,
+    /// Only CoordinateSet changes it; a registration keeps the stored one. Requires cluster version 2.
+    #[prost(message, optional, tag = "61")]
+    pub coordinate: ::core::option::Option<Coordinate>,
+}
+/// The network coordinate that a client has submitted for a node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Coordinate {
+    /// The coordinate as the API returns it.
+    #[prost(string, tag = "1")]
+    pub json: ::prost::alloc::string::String,
+    /// The index at which the coordinate last changed. The node's own modify_index does not cover it.
+    #[prost(uint64, tag = "2")]
+    pub modify_index: u64,
+}
+/// Stores the network coordinate of a node. Does nothing if the node is not registered. Requires cluster version 2.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CoordinateSet {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The coordinate as the API returns it.
+    #[prost(string, tag = "2")]
+    pub json: ::prost::alloc::string::String,
 }
 /// Additional information that a client agent reports about itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1514,7 +1538,7 @@ pub struct Members {
     pub departed: ::prost::alloc::vec::Vec<ServerRow>,
 }
 /// The cluster-wide autopilot configuration.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AutopilotRow {
     #[prost(bool, tag = "1")]
     pub cleanup_dead_servers: bool,
@@ -1531,6 +1555,13 @@ pub struct AutopilotRow {
     pub create_index: u64,
     #[prost(uint64, tag = "7")]
     pub modify_index: u64,
+    /// The settings of Consul Enterprise. They are stored and returned, and have no effect. They require cluster version 2.
+    #[prost(string, tag = "8")]
+    pub redundancy_zone_tag: ::prost::alloc::string::String,
+    #[prost(bool, tag = "9")]
+    pub disable_upgrade_migration: bool,
+    #[prost(string, tag = "10")]
+    pub upgrade_version_tag: ::prost::alloc::string::String,
 }
 /// The context attached to a membership change entry.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1547,7 +1578,7 @@ pub struct MembersContext {
     #[prost(uint32, tag = "4")]
     pub cluster_version: u32,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetAutopilot {
     #[prost(message, optional, tag = "1")]
     pub autopilot: ::core::option::Option<AutopilotRow>,
@@ -1557,14 +1588,14 @@ pub struct SetAutopilot {
     pub cas: ::core::option::Option<u64>,
 }
 /// An operator RPC to the leader.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OperatorRequest {
     #[prost(oneof = "operator_request::Operation", tags = "1, 2, 3")]
     pub operation: ::core::option::Option<operator_request::Operation>,
 }
 /// Nested message and enum types in `OperatorRequest`.
 pub mod operator_request {
-    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Operation {
         /// Requests the health of all members.
         #[prost(bool, tag = "1")]
@@ -2338,6 +2369,9 @@ pub struct DnsLookupReply {
     /// Whether the name has no instances, but a name below it has.
     #[prost(bool, tag = "8")]
     pub has_descendants: bool,
+    /// The Unix time at which the token that authorized the lookup expires, or 0 for never.
+    #[prost(uint64, tag = "9")]
+    pub token_expires_ns: u64,
 }
 /// A node, or a service instance with its node.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -50,6 +50,7 @@ impl Apply<'_> {
     pub(super) fn ensure_node(&mut self, row: &NodeRow) -> Result<(), ApplyError> {
         let mut row = row.clone();
         let same_name_node = self.state.catalog.node(&row.node).cloned();
+        row.coordinate = same_name_node.as_ref().and_then(|old| old.coordinate.clone());
         if let Some(same_name_node) = &same_name_node {
             // Consul always clears the ID. A live agent keeps its ID here, because the ID reserves its name.
             if row.id.is_empty() && self.is_alive(same_name_node) {
@@ -89,6 +90,26 @@ impl Apply<'_> {
         self.mark_node_services_dirty(&row.node);
         self.record_put(TableRow::Node(row));
         Ok(())
+    }
+
+    /// Stores a node's network coordinate, and returns whether the node is registered. The indexes of the catalog do not
+    /// change, so only the queries for coordinates return.
+    pub(super) fn set_coordinate(&mut self, set: &v1::CoordinateSet) -> bool {
+        let Some(old) = self.state.catalog.node(&set.node) else {
+            return false;
+        };
+        let row = Arc::new(NodeRow {
+            coordinate: Some(v1::Coordinate {
+                json: set.json.clone(),
+                modify_index: self.index,
+            }),
+            ..NodeRow::clone(old)
+        });
+        self.state.catalog.nodes.add(&row);
+        self.mark_dirty(WatchScope::Nodes, Bytes::new());
+        self.mark_name_dirty(WatchScope::Node, &row.node);
+        self.record_put(TableRow::Node(row));
+        true
     }
 
     fn is_alive(&self, node: &NodeRow) -> bool {

@@ -275,6 +275,7 @@ fn autopilot(config: &RuntimeConfig) -> AutopilotConfig {
         max_trailing_logs: settings.max_trailing_logs,
         min_quorum: settings.min_quorum,
         server_stabilization_time: settings.server_stabilization_time,
+        ..AutopilotConfig::default()
     }
 }
 

@@ -213,7 +213,7 @@ impl Pending {
             }
             (None, MemberRequest::Configure(set)) => {
                 let context = MembersContext {
-                    autopilot: Some(*set),
+                    autopilot: Some(set.clone()),
                     ..MembersContext::default()
                 };
                 let change = run.change_context(context);

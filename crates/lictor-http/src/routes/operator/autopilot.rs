@@ -40,9 +40,9 @@ pub(crate) async fn configuration(ctx: RequestContext) -> Result<Reply, ApiError
         "MaxTrailingLogs": autopilot.max_trailing_logs,
         "MinQuorum": autopilot.min_quorum,
         "ServerStabilizationTime": duration(autopilot.server_stabilization_time),
-        "RedundancyZoneTag": "",
-        "DisableUpgradeMigration": false,
-        "UpgradeVersionTag": "",
+        "RedundancyZoneTag": autopilot.redundancy_zone_tag,
+        "DisableUpgradeMigration": autopilot.disable_upgrade_migration,
+        "UpgradeVersionTag": autopilot.upgrade_version_tag,
         "CreateIndex": created,
         "ModifyIndex": modified,
     })))
@@ -70,11 +70,13 @@ async fn set(mut ctx: RequestContext) -> Result<Reply, ApiError> {
 fn decode_config(value: Value) -> Result<AutopilotConfig, DecodeError> {
     let mut object = Object::new(value, "AutopilotConfiguration")?;
     let default = AutopilotConfig::default();
-    let cleanup_dead_servers = match object.take("CleanupDeadServers") {
-        None => default.cleanup_dead_servers,
-        Some(Value::Bool(flag)) => flag,
-        Some(other) => return Err(type_error(&other, "CleanupDeadServers", "bool")),
+    let mut flag = |name, default| match object.take(name) {
+        None => Ok(default),
+        Some(Value::Bool(flag)) => Ok(flag),
+        Some(other) => Err(type_error(&other, name, "bool")),
     };
+    let cleanup_dead_servers = flag("CleanupDeadServers", default.cleanup_dead_servers)?;
+    let disable_upgrade_migration = flag("DisableUpgradeMigration", false)?;
     let max_trailing_logs = match object.take("MaxTrailingLogs") {
         None => default.max_trailing_logs,
         Some(value) => value
@@ -98,15 +100,10 @@ fn decode_config(value: Value) -> Result<AutopilotConfig, DecodeError> {
     };
     let last_contact_threshold = time("LastContactThreshold", default.last_contact_threshold)?;
     let server_stabilization_time = time("ServerStabilizationTime", default.server_stabilization_time)?;
-    // Clients that read the configuration and write it back also send the Consul Enterprise fields and the
-    // read-only indexes.
-    object.skip(&[
-        "RedundancyZoneTag",
-        "DisableUpgradeMigration",
-        "UpgradeVersionTag",
-        "CreateIndex",
-        "ModifyIndex",
-    ]);
+    let redundancy_zone_tag = object.string("RedundancyZoneTag")?;
+    let upgrade_version_tag = object.string("UpgradeVersionTag")?;
+    // Clients that read the configuration and write it back also send the read-only indexes.
+    object.skip(&["CreateIndex", "ModifyIndex"]);
     object.finish()?;
     Ok(AutopilotConfig {
         cleanup_dead_servers,
@@ -114,6 +111,9 @@ fn decode_config(value: Value) -> Result<AutopilotConfig, DecodeError> {
         max_trailing_logs,
         min_quorum,
         server_stabilization_time,
+        redundancy_zone_tag,
+        disable_upgrade_migration,
+        upgrade_version_tag,
     })
 }
 
