@@ -38,12 +38,11 @@ pub(crate) enum AutopilotCommand {
 #[derive(Debug, Args)]
 pub(crate) struct SetConfigArgs {
     /// Whether to remove a server after 10 seconds of silence, or the failure timeout if that is longer.
-    // A string rather than a `bool`, because this flag requires a value.
-    #[arg(long, value_name = "BOOL", value_parser = ["true", "false"])]
-    pub(crate) cleanup_dead_servers: Option<String>,
-    /// Accepted for compatibility with Consul. Upgrade migrations are not supported.
-    #[arg(long, value_name = "BOOL", value_parser = ["true", "false"])]
-    pub(crate) disable_upgrade_migration: Option<String>,
+    #[arg(long)]
+    pub(crate) cleanup_dead_servers: Option<bool>,
+    /// Stored for compatibility with Consul. Upgrade migrations are not supported.
+    #[arg(long)]
+    pub(crate) disable_upgrade_migration: Option<bool>,
     /// Maximum time without contact with the leader before a server is considered unhealthy.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) last_contact_threshold: Option<Duration>,
@@ -53,13 +52,13 @@ pub(crate) struct SetConfigArgs {
     /// Minimum number of servers. Autopilot does not remove dead servers below this number.
     #[arg(long, value_name = "COUNT")]
     pub(crate) min_quorum: Option<u64>,
-    /// Accepted for compatibility with Consul. Redundancy zones are not supported.
+    /// Stored for compatibility with Consul. Redundancy zones are not supported.
     #[arg(long, value_name = "TAG")]
     pub(crate) redundancy_zone_tag: Option<String>,
     /// Time for which a new server must be healthy before it is promoted to voter.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) server_stabilization_time: Option<Duration>,
-    /// Accepted for compatibility with Consul. Upgrade migrations are not supported.
+    /// Stored for compatibility with Consul. Upgrade migrations are not supported.
     #[arg(long, value_name = "TAG")]
     pub(crate) upgrade_version_tag: Option<String>,
     #[command(flatten)]

@@ -101,10 +101,9 @@ async fn set_config(args: SetConfigArgs, ui: &mut Ui<'_>) -> CommandResult {
     let found: Result<Map<String, Value>, _> = client.fetch(ApiRequest::get(CONFIG_PATH)).await;
     let mut settings =
         found.map_err(|error| CommandError(format!("Error querying Autopilot configuration: {error}")))?;
-    let boolean = |text: Option<String>| text.map(|text| json!(text == "true"));
     let duration = |flag: Option<Duration>| flag.map(|flag| json!(format_duration(flag)));
     for (name, value) in [
-        ("CleanupDeadServers", boolean(args.cleanup_dead_servers)),
+        ("CleanupDeadServers", args.cleanup_dead_servers.map(Value::from)),
         ("LastContactThreshold", duration(args.last_contact_threshold)),
         ("MaxTrailingLogs", args.max_trailing_logs.map(Value::from)),
         ("MinQuorum", args.min_quorum.map(Value::from)),
@@ -113,7 +112,10 @@ async fn set_config(args: SetConfigArgs, ui: &mut Ui<'_>) -> CommandResult {
             duration(args.server_stabilization_time),
         ),
         ("RedundancyZoneTag", args.redundancy_zone_tag.map(Value::from)),
-        ("DisableUpgradeMigration", boolean(args.disable_upgrade_migration)),
+        (
+            "DisableUpgradeMigration",
+            args.disable_upgrade_migration.map(Value::from),
+        ),
         ("UpgradeVersionTag", args.upgrade_version_tag.map(Value::from)),
     ] {
         if let Some(value) = value {
