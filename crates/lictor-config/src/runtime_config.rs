@@ -204,6 +204,8 @@ pub struct TlsFiles {
     pub require_tls13: bool,
     /// The cipher suites that may be negotiated.
     pub cipher_suites: Vec<CipherSuite>,
+    /// The allowed key exchange groups.
+    pub ecdh_curves: Vec<rustls::NamedGroup>,
 }
 
 /// The files of a certificate and its private key.

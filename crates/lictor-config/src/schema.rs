@@ -321,6 +321,7 @@ pub(crate) const ROOT: &[Key] = &[
     key("telemetry", Object(crate::telemetry::KEYS), ""),
     key("tls", Object(TLS), ""),
     key("tls_cipher_suites", Text, "deprecated alias of `tls.defaults.tls_cipher_suites`").reloadable(),
+    key("tls_ecdh_curves", Texts, "alias of `tls.defaults.tls_ecdh_curves`").reloadable(),
     key("tls_min_version", Text, "deprecated alias of `tls.defaults.tls_min_version`").reloadable(),
     key("tombstone_ttl", Duration,
         "how long [change lists](extensions.md#change-lists) can report the deletion of a key; the leader's \
@@ -354,6 +355,7 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("consul"),
     ignored("default_intention_policy"),
     ignored("disable_coordinates"),
+    ignored("disable_kv_key_validation"),
     ignored("disable_remote_exec"),
     ignored("enable_acl_replication"),
     ignored("enable_central_service_config"),
@@ -559,6 +561,10 @@ const HTTP_CONFIG: &[Key] = &[
         "headers to add to every HTTP response; headers set by the API take precedence, except for `Vary`")
         .default_description("none").reloadable(),
     key("use_cache", Bool, "honour [`?cached`](../concepts/consistency.md#service-discovery-during-an-outage)").default("true").reloadable(),
+    ignored("idle_timeout"),
+    ignored("read_header_timeout"),
+    ignored("read_timeout"),
+    ignored("write_timeout"),
 ];
 
 #[rustfmt::skip]
@@ -625,6 +631,7 @@ const PERFORMANCE: &[Key] = &[
         "time for which writes, renewals and reads wait for a leader, at least `1s`; blocking queries, event streams and \
          lock queues always wait for 7 seconds")
         .default("7s").reloadable(),
+    ignored("enable_xds_load_balancing"),
     ignored("grpc_keepalive_interval"),
     ignored("grpc_keepalive_timeout"),
 ];
@@ -676,6 +683,9 @@ const TLS_LISTENER: &[Key] = &[
         "comma-separated TLS 1.2 cipher suites to offer, by their Go names; TLS 1.3 suites are \
          always offered")
         .default_description("all").reloadable(),
+    key("tls_ecdh_curves", Texts,
+        "key exchange groups to offer, of `X25519`, `P256` and `P384`; others are skipped")
+        .default_description("all").reloadable(),
     key("tls_min_version", Text, "minimum TLS version: `TLSv1_2` or `TLSv1_3`; older versions are never used").default_description("`TLSv1_2`").reloadable(),
 ];
 
@@ -696,6 +706,8 @@ const TLS_INTERNAL_RPC: &[Key] = &[
     key("verify_server_hostname", Bool,
         "accept only a certificate for `server.DATACENTER.DOMAIN` from a server; implies `verify_outgoing`")
         .default_description("`tls.defaults.verify_server_hostname`"),
+    key("tls_ecdh_curves", Texts, "must include `X25519`, which all encrypted connections between agents use")
+        .default_description("`tls.defaults.tls_ecdh_curves`"),
     // The following two keys are ignored, because connections between agents always use TLS 1.3.
     silent("tls_cipher_suites"),
     silent("tls_min_version"),

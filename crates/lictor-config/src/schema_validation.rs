@@ -160,12 +160,14 @@ impl Checker<'_> {
                             .as_array()
                             .is_some_and(|all| all.iter().any(|one| one == network))
                 };
-                // `disable_remote_exec` is reported with any value, because `false` enables a feature.
+                // A key that disables a feature is reported with any value, because `false` enables the feature.
                 if key.name.ends_with("_allowed_cidrs") && has("0.0.0.0/0") {
                     if !has("::/0") {
                         self.diagnostics.ipv4_only = Some(path);
                     }
-                } else if is_enabled(&value) || key.name == "disable_remote_exec" {
+                } else if is_enabled(&value)
+                    || ["disable_remote_exec", "disable_kv_key_validation"].contains(&key.name)
+                {
                     match key.support {
                         Support::Rejected(message) => {
                             return Err(self.error_at(at, format!("{path}: {message}")));

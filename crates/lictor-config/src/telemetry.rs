@@ -21,6 +21,7 @@ pub(crate) const KEYS: &[Key] = &[
      with the host name, as in Consul; that format is always available, and metrics never expire").default("0s").reloadable(),
     key("statsd_address", Text, "`HOST:PORT` of a statsd server to send metrics to over UDP").reloadable(),
     key("statsite_address", Text, "`HOST:PORT` of a statsite server to send metrics to over TCP").reloadable(),
+    ignored("certificate"),
     ignored("circonus_api_app"),
     ignored("circonus_api_token"),
     ignored("circonus_api_url"),

@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use lictor_peer::{Certificates, KeyPolicy, SecurityError, TlsPolicy};
 use rustls::crypto::ring::ALL_CIPHER_SUITES;
-use rustls::{CipherSuite, SupportedCipherSuite};
+use rustls::{CipherSuite, NamedGroup, SupportedCipherSuite};
 
 use crate::merged_config::MergedConfig;
 use crate::resolve_settings::{Result, invalid};
@@ -137,7 +137,49 @@ fn cipher_suites(merged: &MergedConfig) -> Result<Vec<CipherSuite>> {
     Ok(allowed.into_iter().map(SupportedCipherSuite::suite).collect())
 }
 
-/// Returns the keys of the boolean TLS setting `name`, the most specific first. `alias` is the deprecated top-level
+/// Returns the key exchange groups that `tls_ecdh_curves` allows in a section. Unsupported names are skipped, which can only
+/// restrict the list further.
+fn ecdh_curves(section: &str, merged: &MergedConfig) -> Result<Vec<NamedGroup>> {
+    const GROUPS: [(NamedGroup, &[&str]); 3] = [
+        (NamedGroup::X25519, &["x25519"]),
+        (
+            NamedGroup::secp256r1,
+            &["p256", "curvep256", "secp256r1", "prime256v1"],
+        ),
+        (NamedGroup::secp384r1, &["p384", "curvep384", "secp384r1"]),
+    ];
+    let mut lists = flag_keys(section, "tls_ecdh_curves", None)
+        .into_iter()
+        .map(|key| merged.texts(&key).join(","));
+    let named = lists
+        .find(|names| !names.is_empty())
+        .map(|names| names.to_ascii_lowercase().replace('-', ""));
+    let is_named = |aliases: &[&str]| {
+        (named.as_ref()).is_none_or(|names| names.split(',').any(|name| aliases.contains(&name.trim())))
+    };
+    let groups: Vec<_> = GROUPS
+        .into_iter()
+        .filter(|(_, aliases)| is_named(aliases))
+        .map(|(group, _)| group)
+        .collect();
+    if groups.is_empty() {
+        return invalid("tls_ecdh_curves: none of the listed curves is supported; add X25519, P256 or P384");
+    }
+    Ok(groups)
+}
+
+/// Fails if `tls_ecdh_curves` forbids the key exchange group that connections between agents use.
+fn require_x25519(merged: &MergedConfig) -> Result<()> {
+    if ecdh_curves("internal_rpc", merged)?.contains(&NamedGroup::X25519) {
+        return Ok(());
+    }
+    invalid(
+        "tls_ecdh_curves: connections between agents always use X25519; add it to tls.internal_rpc.tls_ecdh_curves, or \
+         restrict only tls.https.tls_ecdh_curves",
+    )
+}
+
+/// Returns the keys of the TLS setting `name`, the most specific first. `alias` is the deprecated top-level
 /// key for this section alone.
 fn flag_keys(section: &str, name: &str, alias: Option<&str>) -> Vec<String> {
     let mut keys = vec![format!("tls.{section}.{name}")];
@@ -192,12 +234,14 @@ pub(crate) fn https(merged: &MergedConfig) -> Result<Option<TlsFiles>> {
     // Validate the TLS version and cipher suites even without a certificate, so that a typo does not stay
     // hidden until a certificate is added.
     let (require_tls13, cipher_suites) = (require_tls13(merged)?, cipher_suites(merged)?);
+    let ecdh_curves = ecdh_curves("https", merged)?;
     Ok(has_certificate.then_some(TlsFiles {
         identity,
         ca_file,
         verify_incoming,
         require_tls13,
         cipher_suites,
+        ecdh_curves,
     }))
 }
 
@@ -243,6 +287,7 @@ pub(crate) fn internal_rpc(
                     ACL token; set ca_file";
         warnings.push(text.to_owned());
     }
+    require_x25519(merged)?;
     let verify_outgoing = outgoing || hostname || enrolls;
     let verifies_servers = verify_outgoing && ca_file.is_some();
     let mut auth_keys = PeerAuthKeys::default();

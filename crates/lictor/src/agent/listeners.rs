@@ -226,6 +226,9 @@ fn read_tls(files: &TlsFiles, agent: Option<&Certificates>) -> anyhow::Result<Ht
     provider
         .cipher_suites
         .retain(|suite| allowed.contains(&suite.suite()));
+    provider
+        .kx_groups
+        .retain(|group| files.ecdh_curves.contains(&group.name()));
     let provider = Arc::new(provider);
     let versions = if files.require_tls13 {
         &[&rustls::version::TLS13]
