@@ -837,7 +837,7 @@ mod tests {
 
         let after = config(
             json!({"node_name": "n", "log_level": "warn", "ports": {"http": 1}, "ui": false, "server": true,
-            "node_meta": {"a": "b"}, "services": [{"name": "a"}], "domain": "consul"}),
+            "node_meta": {"a": "b"}, "services": [{"name": "a"}], "domain": "consul."}),
         );
 
         assert_eq!(before.keys_requiring_restart(&after), ["ports.http", "server"]);

@@ -455,3 +455,25 @@ pub struct LogSettings {
     /// messages.
     pub slow_threshold: Duration,
 }
+
+impl RuntimeConfig {
+    /// Returns the fields of `DebugConfig` in `/v1/agent/self` that repeat settings as they were written, in Consul's form.
+    pub fn written_settings(&self) -> [(&'static str, serde_json::Value); 2] {
+        let (merged, file) = (&self.merged, self.log.file.as_ref());
+        let text = |name| merged.text(name).unwrap_or_default();
+        let rotate_after = file.and_then(|file| file.rotate_after).unwrap_or_default();
+        let rotate_after_ns = i64::try_from(rotate_after.as_nanos()).unwrap_or(i64::MAX);
+        let logging = serde_json::json!({
+            "EnableSyslog": self.log.syslog_facility.is_some(),
+            "LogFilePath": text("log_file"),
+            "LogJSON": self.log.json,
+            "LogLevel": merged.text("log_level").map_or_else(|| self.log.level.to_string().to_uppercase(), str::to_owned),
+            "LogRotateBytes": merged.int("log_rotate_bytes").unwrap_or(0),
+            "LogRotateDuration": lictor_proto::go_compat::format_duration(rotate_after_ns),
+            "LogRotateMaxFiles": merged.int("log_rotate_max_files").unwrap_or(0),
+            "Name": "",
+            "SyslogFacility": text("syslog_facility"),
+        });
+        [("DNSDomain", text("domain").into()), ("Logging", logging)]
+    }
+}

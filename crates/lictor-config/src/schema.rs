@@ -237,7 +237,7 @@ pub(crate) const ROOT: &[Key] = &[
     key("dns_config", Object(DNS_CONFIG), ""),
     key("domain", Text,
         "domain of the cluster's DNS names; server certificates must have the name `server.DATACENTER.DOMAIN`")
-        .flag("domain", "DOMAIN").default("consul"),
+        .flag("domain", "DOMAIN").default("consul."),
     key("enable_agent_tls_for_checks", Bool,
         "make TLS health checks present the certificate and trust the CAs of `tls.internal_rpc`, and expect the \
          name `server_name` unless they set `TLSServerName`").default("false"),

@@ -71,10 +71,6 @@ pub(super) fn debug_config(config: &RuntimeConfig) -> serde_json::Map<String, se
         ("BindAddr", json!(config.bind_addr)),
         ("BootstrapExpect", json!(config.bootstrap_expect)),
         ("DNSAddrs", dns_urls.collect()),
-        (
-            "DNSDomain",
-            json!(format!("{}.", config.dns.domain.trim_end_matches('.'))),
-        ),
         ("DNSPort", port(dns.first().map(std::net::SocketAddr::port))),
         ("DevMode", json!(config.dev)),
         ("HTTPAddrs", config.http.iter().map(url).collect()),
@@ -84,6 +80,7 @@ pub(super) fn debug_config(config: &RuntimeConfig) -> serde_json::Map<String, se
     ];
     fields
         .into_iter()
+        .chain(config.written_settings())
         .map(|(name, value)| (name.to_owned(), value))
         .collect()
 }
