@@ -516,6 +516,16 @@ impl RequestContext {
             .reject(self.query(), self.parsed_headers.enterprise)
     }
 
+    /// Rejects the extension parameters in `names`, which this request would otherwise ignore.
+    ///
+    /// # Errors
+    ///
+    /// Returns 400 with the name of the first one that is present.
+    pub(crate) fn reject_params(&self, names: &[&str]) -> Result<(), ApiError> {
+        let present = names.iter().find(|name| self.query().has(name));
+        present.map_or(Ok(()), |name| Err(self.route.unsupported(self.verb, name)))
+    }
+
     /// Checks that the request targets the local datacenter.
     ///
     /// # Errors

@@ -156,7 +156,13 @@ pub(crate) const LIST_PARAMS: [&str; 5] = ["recurse", "keys", "export", "import"
 
 /// Lictor's parameters that change the effect of a write. If a route ignored one, a key that was meant to expire would be
 /// permanent, or a client that meant to wait for a lock would not.
-pub(crate) const WRITE_PARAMS: [&str; 2] = ["ttl", "queue"];
+pub(crate) const WRITE_PARAMS: [&str; 3] = ["ttl", "queue", "purge"];
+/// Lictor's parameters that select the keys or versions of a read. If a write ignored one, `DELETE ?recurse&match=*.tmp`
+/// would delete all keys under its prefix.
+pub(crate) const KV_READ_PARAMS: [&str; 12] = [
+    "limit", "after", "match", "reverse", "count", "export", "at", "history", "deleted", "each", "changed",
+    "novalue",
+];
 
 impl Route {
     /// Resolves the request's token, then runs the handler.
@@ -182,25 +188,36 @@ impl Route {
         allow
     }
 
-    /// Rejects a write that has one of [`WRITE_PARAMS`], unless the route supports it.
+    /// Rejects a write that has one of [`WRITE_PARAMS`] that the route does not support, or that may reach keys and has one
+    /// of [`KV_READ_PARAMS`].
     ///
     /// # Errors
     ///
     /// Returns 400 with the name of the parameter.
     pub(crate) fn check_write_params(&self, verb: Verb, query: Query<'_>) -> Result<(), ApiError> {
-        let is_unsupported = |name: &&str| query.has(name) && !self.write_params.contains(&(verb, name));
-        match WRITE_PARAMS
-            .into_iter()
-            .filter(|_| self.writes(verb))
-            .find(is_unsupported)
-        {
-            Some(name) => Err(ApiError::bad_request(format!(
-                "Unsupported parameter: {} {} does not support ?{name}; nothing was changed\n",
-                verb.name(),
-                self.path
-            ))),
-            None => Ok(()),
+        if !self.writes(verb) {
+            return Ok(());
         }
+        let unsupported = query.pairs().find(|(name, _)| {
+            let is_named = |candidate: &&str| candidate.as_bytes() == &**name;
+            (WRITE_PARAMS.iter().any(is_named)
+                || self.policy.keys != Keys::Zero && KV_READ_PARAMS.iter().any(is_named))
+                && !self
+                    .write_params
+                    .iter()
+                    .any(|(method, name)| *method == verb && is_named(name))
+        });
+        unsupported.map_or(Ok(()), |(name, _)| {
+            Err(self.unsupported(verb, &String::from_utf8_lossy(&name)))
+        })
+    }
+
+    /// Returns the error for a parameter that would change the result if this route supported it.
+    pub(crate) fn unsupported(&self, verb: Verb, name: &str) -> ApiError {
+        let (verb, path) = (verb.name(), self.path);
+        ApiError::bad_request(format!(
+            "Unsupported parameter: {verb} {path} does not support ?{name}\n"
+        ))
     }
 
     /// Returns whether a read asks for `?cached`, and the route supports that. `path` may omit the route's prefix.

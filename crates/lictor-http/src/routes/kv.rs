@@ -425,7 +425,6 @@ fn list(
 const EXCLUSIVE: [&str; 3] = ["cas", "acquire", "release"];
 
 async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
-    reject_history_params(ctx.query())?;
     let query = ctx.query();
     let wait = ctx.read_options()?.wait;
     let exclusive_count = EXCLUSIVE.iter().filter(|name| query.has(name)).count();
@@ -550,7 +549,6 @@ impl PutOptions {
 
 async fn delete(ctx: RequestContext) -> Result<Reply, ApiError> {
     let query = ctx.query();
-    reject_history_params(query)?;
     ctx.read_options()?;
     let recurse = query.has("recurse");
     if ctx.param().is_empty() && !recurse {
@@ -576,19 +574,6 @@ async fn delete(ctx: RequestContext) -> Result<Reply, ApiError> {
         (permit, Command::KvDelete(v1::KvDelete { key, cas }))
     };
     write(&ctx, &permit, command).await
-}
-
-/// Rejects a write that appears to address old versions, because it would change the current ones.
-fn reject_history_params(query: Query<'_>) -> Result<(), ApiError> {
-    match ["at", "history", "deleted"]
-        .into_iter()
-        .find(|name| query.has(name))
-    {
-        Some(name) => Err(ApiError::bad_request(format!(
-            "The parameter {name} is only valid for reads; to erase old versions, use PUT /v1/kv-retention/PREFIX?purge\n"
-        ))),
-        None => Ok(()),
-    }
 }
 
 /// Returns whether a recursive delete may discard the history that it does not fit in (`?nohistory`), and extends

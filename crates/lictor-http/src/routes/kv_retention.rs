@@ -7,6 +7,7 @@ use lictor_proto::limits::RETENTION_DEFAULT_BYTES;
 use lictor_proto::{Command, go_compat, v1};
 use lictor_state::{Outcome, RetentionRule, State};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use crate::request::acl::{RequestAuthorizer, Resource};
 use crate::request::context::{RequestContext, Verb};
@@ -17,12 +18,18 @@ use crate::wire::json;
 
 const BODY_MAX_BYTES: usize = 16 * 1024;
 
-/// The body of a `PUT`. Other fields are ignored, so that a listed rule can be sent back.
+/// The body of a `PUT`. The read-only fields are skipped, so that a listed rule can be sent back.
 #[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
 struct RuleRequest {
     max_age: String,
     max_bytes: Option<u64>,
+    #[serde(default, rename = "Prefix")]
+    _prefix: IgnoredAny,
+    #[serde(default, rename = "Floor")]
+    _floor: IgnoredAny,
+    #[serde(default, rename = "Bytes")]
+    _bytes: IgnoredAny,
 }
 
 /// Handles `/v1/kv-retention/PREFIX`.

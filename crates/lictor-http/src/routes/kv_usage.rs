@@ -9,6 +9,7 @@ use lictor_state::State;
 use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::request::kv_extensions::invalid_param;
+use crate::request::route::KV_READ_PARAMS;
 use crate::response::error::ApiError;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
@@ -32,6 +33,7 @@ struct Usage<'a> {
 /// entry.
 pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
+    ctx.reject_params(&KV_READ_PARAMS)?;
     let depth = match ctx.query().get("depth") {
         None => 1,
         Some(text) => (go_compat::parse_uint(&text).ok())

@@ -30,6 +30,7 @@ pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
             "Conflicting parameters: ?at, ?history, ?deleted and ?each apply only to /v1/kv\n",
         ));
     }
+    ctx.reject_params(&["limit", "after", "match", "reverse", "count", "export"])?;
     let targets = parse_targets(&ctx)?;
     ctx.check_datacenter()?;
     let spans = disjoint(&targets);

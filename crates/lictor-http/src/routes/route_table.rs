@@ -97,7 +97,8 @@ const LISTED: &[Route] = &[
     // Lictor extension: one blocking query on several keys and prefixes.
     route("/v1/kv-watch", &[Get], ANY_KEY, to!(kv_watch::get)),
     // Lictor extension: the rules that keep the history of keys.
-    route("/v1/kv-retention/", &[Get, Put, Delete], KEY_PREFIX, to!(kv_retention::serve)).filtered(),
+    route("/v1/kv-retention/", &[Get, Put, Delete], KEY_PREFIX, to!(kv_retention::serve))
+        .filtered().params(&[(Put, "purge")]),
     // Lictor extension: the number and size of the keys under each prefix.
     route("/v1/kv-usage/", &[Get], KEY_PREFIX, to!(kv_usage::get)).filtered(),
     // Agent.

@@ -26,6 +26,11 @@ pub(crate) async fn serve(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     // A snapshot contains the secrets of all tokens, so it requires `acl:write`.
     ctx.authorize(Resource::Acl, Access::Write)?;
+    // Only the command line can restore a point in time.
+    ctx.reject_params(&["at"])?;
+    if ctx.verb == Verb::Put || !ctx.query().has("log") {
+        ctx.reject_params(&["log", "from", "cluster"])?;
+    }
     match ctx.verb {
         Verb::Put if ctx.query().has("stale") => Err(ApiError::internal("stale not allowed for restore")),
         Verb::Put => restore(ctx).await,

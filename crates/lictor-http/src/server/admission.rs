@@ -15,7 +15,8 @@ use crate::routes::route_table::KV_PATH;
 ///
 /// # Errors
 ///
-/// Returns 403 if the caller may not use the route, 400 for a parameter that the route would ignore, and 429 or 503 if a rate limit is exceeded.
+/// Returns 403 if the caller may not use the route, 400 for a parameter that the route would ignore, and 429 or 503 if a
+/// rate limit is exceeded.
 pub(super) fn admit(
     api: &ApiState,
     route: &Route,

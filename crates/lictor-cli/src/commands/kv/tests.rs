@@ -42,7 +42,12 @@ fn get_detailed_prints_a_table() {
     let table = "CreateIndex      3\nFlags            42\nKey              foo\nLockIndex        1\n\
                  ModifyIndex      5\nSession          s-1\nValue            bar\n";
 
-    succeeds("lictor kv get -detailed foo", (200, FOO), "GET /v1/kv/foo", table);
+    succeeds(
+        "lictor kv get -detailed foo",
+        (200, FOO),
+        "GET /v1/kv/foo?explain",
+        table,
+    );
 }
 
 #[test]
@@ -60,7 +65,7 @@ fn get_recurse_prints_pairs_and_tables() {
     succeeds(
         "lictor kv get -recurse -detailed a",
         (200, TREE),
-        "GET /v1/kv/a?recurse",
+        "GET /v1/kv/a?recurse&explain",
         tables,
     );
 }
@@ -74,7 +79,7 @@ fn get_keys_detailed_omits_values() {
     succeeds(
         "lictor kv get -recurse -keys -detailed a",
         (200, TREE),
-        "GET /v1/kv/a?recurse",
+        "GET /v1/kv/a?recurse&explain",
         tables,
     );
 }
@@ -292,8 +297,18 @@ fn delete_takes_a_key_or_a_prefix() {
 fn export_output_can_be_imported() {
     let json = "[\n\t{\n\t\t\"key\": \"a/b\",\n\t\t\"flags\": 0,\n\t\t\"value\": \"MQ==\"\n\t},\n\t{\n\t\t\"key\": \"a/c\",\n\
                 \t\t\"flags\": 7,\n\t\t\"value\": \"\"\n\t}\n]\n";
-    succeeds("lictor kv export a", (200, TREE), "GET /v1/kv/a?recurse", json);
-    succeeds("lictor kv export", (404, ""), "GET /v1/kv/?recurse", "[]\n");
+    succeeds(
+        "lictor kv export a",
+        (200, TREE),
+        "GET /v1/kv/a?recurse&explain",
+        json,
+    );
+    succeeds(
+        "lictor kv export",
+        (404, ""),
+        "GET /v1/kv/?recurse&explain",
+        "[]\n",
+    );
 
     let result = run(
         "lictor kv import -prefix=p/ -",

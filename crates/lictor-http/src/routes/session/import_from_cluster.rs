@@ -27,7 +27,7 @@ struct AdoptRequest {
 }
 
 #[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
 struct Lock {
     key: String,
     session: String,
