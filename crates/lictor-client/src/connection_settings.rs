@@ -4,6 +4,8 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
 
+use lictor_proto::go_compat::parse_bool;
+
 use crate::{ClientError, os_error};
 
 const DEFAULT_ADDRESS: &str = "127.0.0.1:8500";
@@ -178,15 +180,6 @@ impl Endpoint {
 /// Returns the namespace or partition name, or `None` if it is empty or `default` and need not be sent.
 fn not_default(name: Option<String>) -> Option<String> {
     name.filter(|name| !name.is_empty() && name != "default")
-}
-
-/// Parses a boolean like Go's `strconv.ParseBool`.
-pub fn parse_bool(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "TRUE" | "true" | "True" => Some(true),
-        "0" | "f" | "F" | "FALSE" | "false" | "False" => Some(false),
-        _ => None,
-    }
 }
 
 fn read_token(file: &std::path::Path) -> Result<String, ClientError> {

@@ -26,7 +26,7 @@ pub mod watch;
 mod write_first;
 
 pub use client::{ApiRequest, ApiResponse, Client, ResponseStream};
-pub use connection_settings::{Address, Endpoint, EndpointOptions, parse_bool};
+pub use connection_settings::{Address, Endpoint, EndpointOptions};
 pub use error::{ClientError, TransportError, os_error};
 pub use kv::{DecodeValueError, KvEntry, strip_leading_slash};
 pub use raft_kv_demo_join::{JoinError, request_join};

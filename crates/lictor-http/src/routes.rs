@@ -27,12 +27,3 @@ pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod txn;
 pub(crate) mod web_ui;
-
-/// Parses a boolean like Go's `strconv.ParseBool`.
-fn parse_bool(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "TRUE" | "true" | "True" => Some(true),
-        "0" | "f" | "F" | "FALSE" | "false" | "False" => Some(false),
-        _ => None,
-    }
-}

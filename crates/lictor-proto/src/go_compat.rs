@@ -65,6 +65,15 @@ pub fn parse_uint(text: &[u8]) -> Result<u64, ParseUintError> {
     Ok(value)
 }
 
+/// Parses a boolean like Go's `strconv.ParseBool`.
+pub fn parse_bool(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "TRUE" | "true" | "True" => Some(true),
+        "0" | "f" | "F" | "FALSE" | "false" | "False" => Some(false),
+        _ => None,
+    }
+}
+
 /// Parses a Go duration such as `1h30m`, `1.5s` or `-10ms` into nanoseconds.
 ///
 /// # Errors

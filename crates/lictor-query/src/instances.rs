@@ -77,8 +77,8 @@ pub fn readable_instances<'a>(
 
 /// Returns the instances that match a prepared query's filters and health requirement, in random order.
 pub fn execute<'a>(state: &'a State, query: &Service, can_read: CanRead<'_>) -> Vec<Instance<'a>> {
-    if query.connect {
-        // Lictor has no service mesh, so no instance supports Connect.
+    if query.connect || !query.peer.is_empty() {
+        // Lictor has no service mesh and no cluster peers.
         return Vec::new();
     }
     let ignored = query.ignore_check_ids.as_deref().unwrap_or_default();

@@ -1,6 +1,8 @@
 //! Validates the parameters of a watch and translates them into an API request.
 
-use crate::{ApiRequest, ApiResponse, Client, ClientError, parse_bool, strip_leading_slash};
+use lictor_proto::go_compat::parse_bool;
+
+use crate::{ApiRequest, ApiResponse, Client, ClientError, strip_leading_slash};
 
 /// The unvalidated parameters that select the data to watch. An empty value means that the parameter is not set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -123,6 +123,10 @@ pub(crate) struct StreamRead {
 }
 
 /// The context of one request, passed to its handler.
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each is an independent property of the request"
+)]
 pub(crate) struct RequestContext {
     pub(crate) api: Arc<ApiState>,
     pub(crate) route: &'static Route,
@@ -131,6 +135,8 @@ pub(crate) struct RequestContext {
     pub(crate) explain: bool,
     /// Whether the `Accept` header asks for the Prometheus format.
     pub(crate) accepts_prometheus: bool,
+    /// Whether the `Accept` header starts with `text/plain`.
+    pub(crate) accepts_text: bool,
     /// The time at which the request arrived, from which `?wait` is counted.
     pub(crate) arrived: Instant,
     /// Set if a server-sent event stream is calling the handler. Boxed to keep ordinary requests small.
@@ -178,6 +184,8 @@ impl RequestContext {
             verb,
             explain: verb != Verb::Get && is_explain_requested(Query::new(query), headers),
             accepts_prometheus: verb == Verb::Get && accepts_prometheus(headers),
+            accepts_text: (headers.get(header::ACCEPT))
+                .is_some_and(|value| value.as_bytes().starts_with(b"text/plain")),
             arrived: Instant::now(),
             stream_read: None,
             parsed_headers: ParsedHeaders::parse(headers),
@@ -224,6 +232,7 @@ impl RequestContext {
             verb: self.verb,
             explain: false,
             accepts_prometheus: false,
+            accepts_text: false,
             arrived: Instant::now(),
             stream_read: Some(Box::new(stream_read)),
             parsed_headers: self.parsed_headers,

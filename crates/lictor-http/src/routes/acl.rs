@@ -64,6 +64,16 @@ fn check_enabled(ctx: &RequestContext) -> Result<(), ApiError> {
 async fn body(ctx: &mut RequestContext, kind: &str) -> Result<Object, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let value = go_json::parse(&body).map_err(|cause| decode_error(kind, &cause))?;
+    // Without this check, a policy that was meant for one namespace would apply to the whole cluster.
+    for (name, value) in value.as_object().into_iter().flatten() {
+        let feature = ["Namespace", "Partition"]
+            .into_iter()
+            .find(|feature| feature.eq_ignore_ascii_case(name));
+        if let Some(feature) = feature.filter(|_| !matches!(value.as_str(), None | Some("" | "default"))) {
+            let cause = format!("json: unknown field {name:?} - {feature}s are a Consul Enterprise feature");
+            return Err(decode_error(kind, &cause));
+        }
+    }
     Object::new(value, kind).map_err(|cause| decode_error(kind, &cause))
 }
 
@@ -72,6 +82,7 @@ fn decode_error(kind: &str, cause: &dyn std::fmt::Display) -> ApiError {
 }
 
 fn authorize_write(ctx: &RequestContext) -> Result<Permit, ApiError> {
+    ctx.reject_enterprise_params()?;
     ctx.check_datacenter()?;
     ctx.permit(Resource::Acl)
 }

@@ -98,7 +98,7 @@ fn token(ctx: &RequestContext) -> Secret {
 fn enable(ctx: &RequestContext) -> Result<bool, ApiError> {
     match ctx.query().text("enable").as_deref() {
         None => Err(ApiError::bad_request("Missing value for enable")),
-        Some(text) => super::parse_bool(text).ok_or_else(|| {
+        Some(text) => lictor_proto::go_compat::parse_bool(text).ok_or_else(|| {
             ApiError::bad_request(format!(
                 "Invalid value for enable: {}",
                 lictor_proto::go_compat::quote(text.as_bytes())

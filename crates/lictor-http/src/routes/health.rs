@@ -179,9 +179,8 @@ fn passing_only(ctx: &RequestContext) -> Result<bool, ApiError> {
     match ctx.query().text("passing").as_deref() {
         None => Ok(false),
         Some("") => Ok(true),
-        Some(text) => {
-            super::parse_bool(text).ok_or_else(|| ApiError::bad_request("Invalid value for ?passing"))
-        }
+        Some(text) => lictor_proto::go_compat::parse_bool(text)
+            .ok_or_else(|| ApiError::bad_request("Invalid value for ?passing")),
     }
 }
 

@@ -31,7 +31,8 @@ pub(crate) fn node_row(fields: Map<String, Value>) -> Result<v1::NodeRow, String
             "meta" => (row.meta, row.meta_null) = string_map(value, &name)?,
             "modifyindex" => row.modify_index = number(&value, &name)?,
             "partition" => drop(go_json::string(value, &name)?),
-            "createindex" | "peername" | "locality" => {}
+            "peername" => reject_peer(value, &name)?,
+            "createindex" | "locality" => {}
             _ => return Err(unknown_field(&name)),
         }
     }
@@ -77,7 +78,8 @@ pub(crate) fn service_row(fields: Map<String, Value>) -> Result<v1::ServiceRow, 
             "ai" => row.ai_json = to_raw_json(&value),
             "locality" => row.locality_json = to_raw_json(&value),
             "namespace" | "partition" => drop(go_json::string(value, &name)?),
-            "createindex" | "contenthash" | "peername" | "datacenter" => {}
+            "peername" => reject_peer(value, &name)?,
+            "createindex" | "contenthash" | "datacenter" => {}
             _ => return Err(unknown_field(&name)),
         }
     }
@@ -161,7 +163,8 @@ pub(crate) fn check_row(fields: Map<String, Value>) -> Result<v1::CheckRow, Stri
             "definition" => row.definition_json = check_definition::normalize(object(value, &name)?)?,
             "modifyindex" => row.modify_index = number(&value, &name)?,
             "namespace" | "partition" => drop(go_json::string(value, &name)?),
-            "createindex" | "peername" => {}
+            "peername" => reject_peer(value, &name)?,
+            "createindex" => {}
             _ => return Err(unknown_field(&name)),
         }
     }
@@ -211,4 +214,12 @@ fn to_raw_json(value: &Value) -> String {
         Value::Array(items) if !items.is_empty() => value.to_string(),
         _ => String::new(),
     }
+}
+
+/// Rejects a row of a cluster peer. The request would otherwise change the local row with the same name.
+pub(crate) fn reject_peer(value: Value, field: &str) -> Result<(), String> {
+    if go_json::string(value, field)?.is_empty() {
+        return Ok(());
+    }
+    Err("PeerName must be empty, because cluster peering is not supported".to_owned())
 }

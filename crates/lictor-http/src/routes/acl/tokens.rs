@@ -339,6 +339,8 @@ struct TokenRequest {
     expiration_time: String,
     ttl_ns: i64,
     attachments: Attachments,
+    /// Whether the body has the rules of a legacy token.
+    has_rules: bool,
 }
 
 impl TokenRequest {
@@ -352,6 +354,7 @@ impl TokenRequest {
             expiration_time: object.string("ExpirationTime")?,
             ttl_ns: object.duration("ExpirationTTL")?,
             attachments: Attachments::read(&mut object)?,
+            has_rules: !object.string("Rules")?.is_empty(),
         };
         request.attachments.roles = links(&mut object, "Roles")?;
         object.skip(&[
@@ -363,7 +366,6 @@ impl TokenRequest {
             "ModifyIndex",
             "Namespace",
             "Partition",
-            "Rules",
             "Type",
             "Name",
             "Legacy",
@@ -375,6 +377,10 @@ impl TokenRequest {
     /// Builds the row for a new token, or validates an update of `old`. The caller fills in the description,
     /// policies, roles and identities.
     fn row(&self, old: Option<&AclTokenRow>) -> Result<AclTokenRow, ApiError> {
+        // With `default_policy = "allow"`, a token that lost its deny rules would be unrestricted.
+        if self.has_rules {
+            return Err(ApiError::internal("Rules cannot be specified for this token"));
+        }
         let Some(old) = old else {
             let now = now_ns();
             return Ok(AclTokenRow {

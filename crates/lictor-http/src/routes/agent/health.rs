@@ -162,7 +162,7 @@ fn plain_text(text: impl Into<Bytes>) -> Reply {
 }
 
 fn wants_text(ctx: &RequestContext) -> bool {
-    ctx.query().text("format").as_deref() == Some("text")
+    ctx.accepts_text || ctx.query().text("format").as_deref() == Some("text")
 }
 
 fn with_reason(reply: Reply, status: StatusCode, reason: &str) -> Reply {

@@ -2,6 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use hyper::header::HeaderValue;
 use lictor_metrics::parse_kib;
 use lictor_node::Status;
 use lictor_proto::{RaftId, go_compat};
@@ -245,6 +246,13 @@ pub(crate) async fn ca_roots(ctx: RequestContext) -> Result<Reply, ApiError> {
     let ca = ctx.api.agent.certificate_authority().or_shared(&ctx.api.node);
     let ca =
         ca.ok_or_else(|| ApiError::internal("CA is uninitialized and unable to sign certificates yet"))?;
+    if let Some(text) = ctx.query().non_empty("pem") {
+        let invalid = || ApiError::bad_request("The 'pem' query parameter must be a boolean value");
+        if go_compat::parse_bool(&text).ok_or_else(invalid)? {
+            let content_type = HeaderValue::from_static("application/pem-certificate-chain");
+            return Ok(Reply::file(content_type, ca.certificate.clone().into()));
+        }
+    }
     Ok(Reply::json(&json!({
         "ActiveRootID": ca.id,
         "TrustDomain": ca.trust_domain,

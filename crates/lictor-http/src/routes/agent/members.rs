@@ -381,6 +381,9 @@ pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> 
         }
         return Ok(Reply::empty_json());
     }
+    if ctx.api.node.left_agents().iter().any(is_target) {
+        return Ok(Reply::empty_json());
+    }
     let unknown = || ApiError::internal(format!("agent: No node found with name '{name}'"));
     // WAN member names have the form `<node>.<datacenter>`.
     let datacenter = &ctx.api.node.identity().datacenter;

@@ -7,7 +7,9 @@ use lictor_proto::v1::{CheckRow, Deregister, NodeRow, Register, ServiceRow};
 use serde_json::{Map, Value};
 
 use crate::response::error::ApiError;
-use crate::wire::catalog_decode::{InvalidService, check_row, node_id_error, service_error, service_row};
+use crate::wire::catalog_decode::{
+    InvalidService, check_row, node_id_error, reject_peer, service_error, service_row,
+};
 
 /// Parses the body of `/v1/catalog/register`.
 ///
@@ -105,7 +107,8 @@ fn decode_register(body: &[u8]) -> Result<RegisterRequest, String> {
                 }
             }
             "skipnodeupdate" => request.skip_node_update = flag(&value, &name)?,
-            "peername" | "locality" | "token" => {}
+            "peername" => reject_peer(value, &name)?,
+            "locality" | "token" => {}
             _ => return Err(unknown(&name)),
         }
     }
@@ -123,7 +126,8 @@ fn decode_deregister(body: &[u8]) -> Result<(Deregister, String), String> {
             "serviceid" => request.service_id = go_json::string(value, &name)?,
             "checkid" => request.check_id = go_json::string(value, &name)?,
             "datacenter" => datacenter = go_json::string(value, &name)?,
-            "address" | "peername" | "token" => {}
+            "peername" => reject_peer(value, &name)?,
+            "address" | "token" => {}
             _ => return Err(unknown(&name)),
         }
     }

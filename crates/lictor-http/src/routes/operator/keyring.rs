@@ -17,7 +17,6 @@ use crate::request::acl::{Access, Resource};
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::routes::parse_bool;
 
 const BODY_MAX_BYTES: usize = 64 * 1024;
 /// Consul's limit for `?relay-factor`. Lictor validates the parameter but does not use it.
@@ -98,7 +97,7 @@ fn is_local_only(ctx: &RequestContext) -> Result<bool, ApiError> {
     let Some(text) = ctx.query().non_empty("local-only") else {
         return Ok(false);
     };
-    parse_bool(&text).ok_or_else(|| {
+    go_compat::parse_bool(&text).ok_or_else(|| {
         let quoted = go_compat::quote(text.as_bytes());
         ApiError::bad_request(format!(
             "Error parsing local-only: strconv.ParseBool: parsing {quoted}: invalid syntax"

@@ -49,7 +49,13 @@ pub(super) async fn execute(ctx: RequestContext, name: &str) -> Result<Reply, Ap
     };
     let (query_meta, meta, row, definition) = resolve(&ctx, name).await?;
     let mut service = definition.service;
-    service.connect |= query.text("connect").is_some_and(|text| &*text == "true");
+    if let Some(text) = query.non_empty("connect") {
+        let quoted = go_compat::quote(text.as_bytes());
+        let message =
+            format!("Error parsing 'connect' value: strconv.ParseBool: parsing {quoted}: invalid syntax");
+        let invalid = || ApiError::internal(message);
+        service.connect |= go_compat::parse_bool(&text).ok_or_else(invalid)?;
+    }
     let view = ctx.api.node.view();
     let reader = match &*definition.token {
         "" => ctx.authz().clone(),
