@@ -131,8 +131,8 @@ pub struct Config {
     pub serf_lan_port: u16,
     /// The time after a client agent's failure at which the leader deregisters its node. Zero selects the default.
     pub reconnect_timeout: std::time::Duration,
-    /// The node's `wan` tagged address. Defaults to its address.
-    pub wan_address: Option<String>,
+    /// The node's tagged addresses. If `lan` or `wan` is missing, the node's address stands in for it.
+    pub tagged_addresses: BTreeMap<String, String>,
     /// Maximum check output to store, in bytes. 0 selects [`OUTPUT_MAX_BYTES`].
     pub output_max_bytes: usize,
     /// How long syncing a check's new output to the catalog is deferred if its status is unchanged. Defaults

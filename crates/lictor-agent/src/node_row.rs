@@ -10,16 +10,17 @@ use crate::catalog_diff::SelfEntries;
 
 /// Builds the catalog row for an agent's node.
 pub fn node_row(identity: &Identity, config: &Config) -> NodeRow {
-    let (lan, wan) = (
-        &identity.address,
-        config.wan_address.as_ref().unwrap_or(&identity.address),
-    );
-    let addresses = [("lan", lan), ("wan", wan)]
+    let family = if identity.address.contains(':') {
+        "ipv6"
+    } else {
+        "ipv4"
+    };
+    let addresses = ["lan", "wan"]
         .into_iter()
-        .flat_map(|(tag, address)| {
-            let family = if address.contains(':') { "ipv6" } else { "ipv4" };
-            [tag.to_owned(), format!("{tag}_{family}")].map(|tag| (tag, address.clone()))
-        });
+        .filter(|tag| !config.tagged_addresses.contains_key(*tag))
+        .flat_map(|tag| [tag.to_owned(), format!("{tag}_{family}")])
+        .map(|tag| (tag, identity.address.clone()))
+        .chain(config.tagged_addresses.clone());
     NodeRow {
         id: identity.node_id.clone(),
         node: identity.node.clone(),

@@ -7,12 +7,16 @@ use crate::error::ConfigError;
 use crate::resolve_settings::{Result, invalid};
 
 /// The settings that may contain templates. Each is a string or a list of strings.
-const KEYS: [&str; 11] = [
+const KEYS: [&str; 15] = [
     "addresses.dns",
     "addresses.http",
     "addresses.https",
     "advertise_addr",
+    "advertise_addr_ipv4",
+    "advertise_addr_ipv6",
     "advertise_addr_wan",
+    "advertise_addr_wan_ipv4",
+    "advertise_addr_wan_ipv6",
     "bind_addr",
     "client_addr",
     "recursors",

@@ -30,6 +30,7 @@ pub mod schema;
 mod schema_validation;
 mod storage;
 mod syslog;
+mod tagged_addresses;
 mod telemetry;
 mod tls;
 mod watches;

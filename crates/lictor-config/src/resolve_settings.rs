@@ -72,7 +72,7 @@ pub(crate) fn resolve(
         bind_addr,
         join_bind_addr: address(&merged, "serf_lan")?.unwrap_or(bind_addr),
         advertise_addr,
-        advertise_addr_wan: address(&merged, "advertise_addr_wan")?,
+        tagged_addresses: crate::tagged_addresses::resolve(&merged, advertise_addr)?,
         http: http_listeners(&merged, ports.http)?,
         dns: dns::resolve_dns(&merged)?,
         ports,
@@ -195,7 +195,7 @@ fn bootstrap(merged: &MergedConfig, server: bool, dev: bool) -> Result<(bool, u3
     Ok((bootstrap, if bootstrap { 1 } else { expect }))
 }
 
-fn address(merged: &MergedConfig, name: &str) -> Result<Option<IpAddr>> {
+pub(crate) fn address(merged: &MergedConfig, name: &str) -> Result<Option<IpAddr>> {
     let text = merged.text(name);
     text.map(|text| or_invalid(parse_ip(name, text))).transpose()
 }

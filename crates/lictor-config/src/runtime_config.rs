@@ -54,8 +54,8 @@ pub struct RuntimeConfig {
     pub join_bind_addr: IpAddr,
     /// The IP address advertised to other agents and to clients.
     pub advertise_addr: IpAddr,
-    /// The IP address in the node's `wan` tagged addresses, if it differs from [`Self::advertise_addr`].
-    pub advertise_addr_wan: Option<IpAddr>,
+    /// The tagged addresses of this node, including `lan` and `wan`.
+    pub tagged_addresses: BTreeMap<String, String>,
     /// Listen addresses for plain HTTP.
     pub http: Vec<ListenAddr>,
     /// Listen addresses for HTTPS.

@@ -181,7 +181,13 @@ pub(crate) const ROOT: &[Key] = &[
     key("advertise_addr", Text,
         "IP address advertised to other agents and to clients")
         .flag("advertise", "IP").default_description("`bind_addr`, the only private address, or that of the default route"),
+    key("advertise_addr_ipv4", Text, "this node's tagged address `lan_ipv4`").default_description("`advertise_addr`, if it is IPv4"),
+    key("advertise_addr_ipv6", Text, "this node's tagged address `lan_ipv6`").default_description("`advertise_addr`, if it is IPv6"),
     key("advertise_addr_wan", Text, "IP address in the `wan` tagged addresses of this node").flag("advertise-wan", "IP").default_description("`advertise_addr`"),
+    key("advertise_addr_wan_ipv4", Text, "this node's tagged address `wan_ipv4`")
+        .default_description("`advertise_addr_wan`, if it is IPv4"),
+    key("advertise_addr_wan_ipv6", Text, "this node's tagged address `wan_ipv6`")
+        .default_description("`advertise_addr_wan`, if it is IPv6"),
     key("advertise_reconnect_timeout", Duration, "on a client agent, time after its failure at which its node is deregistered")
         .default_description("the leader's `reconnect_timeout`"),
     key("alt_domain", Text, "second domain of the [DNS interface](../operations/dns.md)").flag("alt-domain", "DOMAIN"),
@@ -318,6 +324,8 @@ pub(crate) const ROOT: &[Key] = &[
     key("start_join_wan", Texts, "alias of `retry_join_wan`").flag("join-wan", "ADDRESS"),
     key("storage", Object(STORAGE), ""),
     key("syslog_facility", Text, "facility of the messages that are sent to syslog, such as `DAEMON`").default("LOCAL0"),
+    key("tagged_addresses", MapOf(&Text), "further tagged addresses of this node; the `advertise_addr` keys take precedence")
+        .default_description("none"),
     key("telemetry", Object(crate::telemetry::KEYS), ""),
     key("tls", Object(TLS), ""),
     key("tls_cipher_suites", Text, "deprecated alias of `tls.defaults.tls_cipher_suites`").reloadable(),
@@ -341,10 +349,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("acl_disabled_ttl"),
     ignored("acl_enforce_version_8"),
     ignored("acl_replication_token"),
-    ignored("advertise_addr_ipv4"),
-    ignored("advertise_addr_ipv6"),
-    ignored("advertise_addr_wan_ipv4"),
-    ignored("advertise_addr_wan_ipv6"),
     ignored("ae_interval"),
     ignored("cache"),
     ignored("check_deregister_interval_min"),
@@ -397,7 +401,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("snapshot_agent"),
     ignored("sync_coordinate_interval_min"),
     ignored("sync_coordinate_rate_target"),
-    ignored("tagged_addresses"),
     ignored("tls_prefer_server_cipher_suites"),
     ignored("translate_wan_addrs"),
     ignored_flag("ui_dir", "ui-dir", Text),

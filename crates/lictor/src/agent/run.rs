@@ -322,7 +322,7 @@ fn agent_config(context: &StartContext, dir: &DataDir) -> anyhow::Result<lictor_
         definitions: definitions(config)?,
         version: CONSUL_VERSION.to_owned(),
         node_meta: config.node_meta.clone(),
-        wan_address: config.advertise_addr_wan.map(|ip| ip.to_string()),
+        tagged_addresses: config.tagged_addresses.clone(),
         serf_lan_port: config.ports.serf_lan.unwrap_or_default(),
         reconnect_timeout: config.advertise_reconnect_timeout,
         output_max_bytes: config.limits.check_output_max_size,
