@@ -19,7 +19,9 @@ use crate::addr::{
 };
 use crate::error::ConfigError;
 use crate::merged_config::MergedConfig;
-use crate::runtime_config::{AutopilotSettings, DataDir, LogSettings, Ports, RetryJoin, RuntimeConfig};
+use crate::runtime_config::{
+    AutopilotSettings, DataDir, LogSettings, Ports, RequestSettings, RetryJoin, RuntimeConfig,
+};
 use crate::tls;
 use crate::watches::WatchConfig;
 use crate::{acl, audit, cors, dns, log_file_and_socket_owner, storage};
@@ -54,7 +56,6 @@ pub(crate) fn resolve(
     let ports = ports(&merged)?;
     let tls = tls::https(&merged)?;
     let datacenter = datacenter(&merged, "datacenter")?.unwrap_or_default();
-    let scripts = merged.is_enabled("enable_script_checks");
     let node_name = node_name(merged.text("node_name"))?;
     let peer_tls = tls::internal_rpc(&merged, server, (&node_name, &datacenter), &mut warnings)?;
     Ok(RuntimeConfig {
@@ -99,16 +100,13 @@ pub(crate) fn resolve(
         raft_multiplier: merged.number("performance.raft_multiplier", (1, 10))?,
         autopilot: autopilot(&merged)?,
         failure_timeout: failure_timeout(&merged)?,
-        advertise_reconnect_timeout: reconnect_timeout(&merged, server)?,
-        reconnect_timeout: merged.duration("reconnect_timeout")?,
-        rpc_hold_timeout: crate::clamped_limits::rpc_hold_timeout(&merged, &mut warnings)?,
-        discovery_max_stale: merged.duration("discovery_max_stale")?,
-        http_use_cache: merged.is_enabled("http_config.use_cache"),
+        reconnect_timeout: reconnect_timeout(&merged, server)?,
+        requests: requests(&merged, &mut warnings)?,
         retry_join: retry_join(&merged, &mut warnings)?,
         encrypt: encrypt(&merged)?,
         persist_keyring: !merged.is_enabled("disable_keyring_file"),
-        enable_script_checks: scripts,
-        enable_local_script_checks: scripts || merged.is_enabled("enable_local_script_checks"),
+        enable_script_checks: merged.is_enabled("enable_script_checks"),
+        enable_local_script_checks: allows_local_scripts(&merged),
         discard_check_output: merged.is_enabled("discard_check_output"),
         skip_leave_on_interrupt: merged.flag("skip_leave_on_interrupt").unwrap_or(server),
         leave_on_terminate: merged.flag("leave_on_terminate").unwrap_or(!server),
@@ -388,7 +386,20 @@ fn reconnect_timeout(merged: &MergedConfig, is_server: bool) -> Result<std::time
     if is_server && !timeout.is_zero() {
         return invalid("advertise_reconnect_timeout can only be used on a client");
     }
-    Ok(timeout)
+    let of_leader = merged.duration("reconnect_timeout")?;
+    Ok(if is_server { of_leader } else { timeout })
+}
+
+fn requests(merged: &MergedConfig, warnings: &mut Vec<String>) -> Result<RequestSettings> {
+    Ok(RequestSettings {
+        hold_timeout: crate::clamped_limits::rpc_hold_timeout(merged, warnings)?,
+        discovery_max_stale: merged.duration("discovery_max_stale")?,
+        use_cache: merged.is_enabled("http_config.use_cache"),
+    })
+}
+
+fn allows_local_scripts(merged: &MergedConfig) -> bool {
+    merged.is_enabled("enable_script_checks") || merged.is_enabled("enable_local_script_checks")
 }
 
 fn data_dir(merged: &MergedConfig, dev: bool) -> Result<DataDir> {

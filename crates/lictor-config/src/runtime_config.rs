@@ -112,16 +112,11 @@ pub struct RuntimeConfig {
     pub autopilot: AutopilotSettings,
     /// The silence after which a member is declared failed, as derived from `gossip_lan`. The server enforces a minimum.
     pub failure_timeout: Duration,
-    /// On a client agent, the time after its failure at which its node is deregistered. Zero selects the default.
-    pub advertise_reconnect_timeout: Duration,
-    /// Time after a client agent's failure at which this server, as leader, deregisters it. Zero selects the default.
+    /// Time after the failure of a client agent at which its node is deregistered, or zero for the default. A client agent
+    /// holds its `advertise_reconnect_timeout` here, and a server the `reconnect_timeout` that it applies as leader.
     pub reconnect_timeout: Duration,
-    /// Time for which a request that does not block waits for a leader.
-    pub rpc_hold_timeout: Duration,
-    /// The `?max_stale` of catalog and health reads that choose no consistency mode, or zero.
-    pub discovery_max_stale: Duration,
-    /// Whether `?cached` has an effect.
-    pub http_use_cache: bool,
+    /// How requests behave while there is no leader.
+    pub requests: RequestSettings,
     /// The addresses to join and the retry policy.
     pub retry_join: RetryJoin,
     /// The cluster encryption key in base64.
@@ -321,6 +316,17 @@ pub struct PeerAuthKeys {
     pub enabled: Vec<String>,
     /// The keys whose check is in force, or is turned off by `false` in that key or a more specific one.
     pub covered: Vec<String>,
+}
+
+/// How requests behave while there is no leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestSettings {
+    /// Time for which a request that does not block waits for a leader.
+    pub hold_timeout: Duration,
+    /// The `?max_stale` of catalog and health reads that choose no consistency mode, or zero.
+    pub discovery_max_stale: Duration,
+    /// Whether `?cached` has an effect.
+    pub use_cache: bool,
 }
 
 /// Request rate limits of this agent (`limits.request_limits` and `limits.rpc_rate`).
