@@ -285,8 +285,18 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
     ctx.reject_enterprise_params()?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let datacenter = &ctx.api.node.identity().datacenter;
-    let register = request::register(&body, datacenter)?;
+    let mut register = request::register(&body, datacenter)?;
     ctx.check_datacenter()?;
+    // Node names ignore case. In Consul, another spelling is no change of the node, and so needs no permission on it.
+    if let Some(node) = &mut register.node
+        && let Some(existing) = ctx.api.node.view().node(&node.node)
+        && existing.node != node.node
+        && ctx
+            .authorize(Resource::Node(&existing.node), Access::Write)
+            .is_err()
+    {
+        node.node.clone_from(&existing.node);
+    }
     let mut permit = authorize_register(&ctx, &register)?;
     if permit.is_none() {
         // The registration was allowed only because it changes nothing. It is not proposed, because the node
@@ -330,6 +340,8 @@ fn authorize_register(ctx: &RequestContext, register: &Register) -> Result<Optio
             .as_ref()
             .filter(|service| service.id == check.service_id);
         let owner = registered.or_else(|| view.service(name, &check.service_id).map(|service| &**service));
+        // The catalog ignores the case of a service ID, but this lookup in Consul does not.
+        let owner = owner.filter(|service| service.id == check.service_id);
         if owner.is_none() && !check.service_id.is_empty() {
             let (service, check) = (&check.service_id, &check.check_id);
             return Err(ApiError::internal(format!(
@@ -351,13 +363,14 @@ fn authorize_register(ctx: &RequestContext, register: &Register) -> Result<Optio
     }))
 }
 
-/// Returns whether a registration creates the node or changes its fields.
+/// Returns whether a registration creates the node or changes a field that the API can set.
 fn changes_node(existing: Option<&Arc<NodeRow>>, requested: &NodeRow) -> bool {
     existing.is_none_or(|existing| {
         let same = NodeRow {
             create_index: requested.create_index,
             modify_index: requested.modify_index,
             coordinate: None,
+            client: None,
             ..(**existing).clone()
         };
         same != *requested
