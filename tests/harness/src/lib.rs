@@ -50,7 +50,7 @@ pub use client::{Client, Response, exchange};
 pub use cluster::{Cluster, join_address, node_config, wipe_data_dir};
 pub use crash_history::{Effect, History, LockClaim, Row, Rows, check_counter};
 pub use fake_s3::FakeS3;
-pub use network::Network;
+pub use network::{Flow, Network};
 pub use open_files::has_open_files;
 pub use ports::free_port;
 pub use repository::repository_path;

@@ -1,11 +1,12 @@
 //! A virtual network for partitions. Each node runs in its own network namespace, and a router namespace between
 //! them drops selected traffic.
 
-use std::net::Ipv4Addr;
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use crate::cluster::{Cluster, node_config};
 use crate::ports::free_port;
@@ -22,14 +23,29 @@ pub struct Network {
     servers: u8,
 }
 
+/// An established TCP connection, as seen from one server's namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Flow {
+    /// The address in that namespace.
+    pub local: SocketAddr,
+    /// The address of the other end.
+    pub peer: SocketAddr,
+    /// The number of packets that the socket has sent, including keepalive probes and acknowledgements.
+    pub packets_sent: u64,
+}
+
 fn ip(arguments: &str) -> Result<()> {
+    ip_output(arguments).map(drop)
+}
+
+fn ip_output(arguments: &str) -> Result<String> {
     let output = Command::new("ip").args(arguments.split(' ')).output()?;
     ensure!(
         output.status.success(),
         "ip {arguments}: {}",
         String::from_utf8_lossy(&output.stderr)
     );
-    Ok(())
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 impl Network {
@@ -117,6 +133,83 @@ impl Network {
             "-n {} rule {verb} iif s{from} to {to} blackhole",
             self.router()
         ))
+    }
+
+    /// Returns the address of a server's namespace.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the number is too large.
+    pub fn host_address(&self, host: usize) -> Result<Ipv4Addr> {
+        Ok(self.server(u8::try_from(host)?))
+    }
+
+    /// Returns a command with the program, arguments and environment of `command` that runs in a server's namespace. It also
+    /// gets a mount namespace of its own.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the number is too large.
+    pub fn on_host(&self, host: usize, command: &Command) -> Result<Command> {
+        let mut wrapped = Command::new("ip");
+        wrapped.args(["netns", "exec", &self.namespace(u8::try_from(host)?)]);
+        wrapped.arg(command.get_program()).args(command.get_args());
+        wrapped.envs(
+            command
+                .get_envs()
+                .filter_map(|(name, value)| Some((name, value?))),
+        );
+        Ok(wrapped)
+    }
+
+    /// Returns the established connections between a server's namespace and other namespaces, including the test's.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the `ss` command fails.
+    pub fn flows(&self, host: usize) -> Result<Vec<Flow>> {
+        let namespace = self.namespace(u8::try_from(host)?);
+        let sockets = ip_output(&format!("netns exec {namespace} ss -4HOtni state established"))?;
+        let parse = |line: &str| {
+            let mut fields = line.split_whitespace().skip(2);
+            Some(Flow {
+                local: fields.next()?.parse().ok()?,
+                peer: fields.next()?.parse().ok()?,
+                packets_sent: (fields.find_map(|field| field.strip_prefix("segs_out:")))
+                    .map_or(Ok(0), str::parse)
+                    .ok()?,
+            })
+        };
+        let flows = (sockets.lines())
+            .map(|line| parse(line).with_context(|| format!("unexpected output of ss: {line}")));
+        let mut flows = flows.collect::<Result<Vec<_>>>()?;
+        flows.retain(|flow| flow.local.ip() != flow.peer.ip());
+        Ok(flows)
+    }
+
+    /// Adds or deletes (`verb` is `add` or `del`) rules that drop all packets of these connections, as a firewall does after
+    /// it has forgotten them. New connections are not affected.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the `ip` command fails.
+    pub fn flow_rules(&self, verb: &str, flows: &[Flow]) -> Result<()> {
+        let directions = flows
+            .iter()
+            .flat_map(|flow| [(flow.local, flow.peer), (flow.peer, flow.local)]);
+        let rule = |(from, to): (SocketAddr, SocketAddr)| {
+            let ports = format!("sport {} dport {}", from.port(), to.port());
+            format!(
+                "rule {verb} pref 100 from {} to {} ipproto tcp {ports} blackhole\n",
+                from.ip(),
+                to.ip()
+            )
+        };
+        // Both ends of a connection may be listed.
+        let rules: BTreeSet<_> = directions.map(rule).collect();
+        let batch = tempfile::NamedTempFile::new()?;
+        std::fs::write(&batch, String::from_iter(rules))?;
+        ip(&format!("-n {} -batch {}", self.router(), batch.path().display()))
     }
 
     /// Limits the traffic to a server to `kbits` kilobits per second.
