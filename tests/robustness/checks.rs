@@ -10,6 +10,7 @@ use lictor_sim::invariants::{Acquisition, FencingChecker, LockChecker};
 use crate::history::{
     AGENTS, Cursor, DELIVERY_TIME, History, Key, MS, Read, SECOND, SESSION_TTL, Time, View, all_keys, overlap,
 };
+use crate::lock_commands;
 
 /// The time after which a request fails if there is no leader.
 const NO_LEADER_TIMEOUT: Time = 7 * SECOND;
@@ -32,6 +33,8 @@ pub(crate) enum Violation {
     CutOffWatcherNotNotified,
     MutualExclusion,
     Fencing,
+    /// A job of `lictor lock` ran without its lock.
+    UnlockedJob,
     /// A backup lacks a write that its agent had the time to save.
     BackupGap,
 }
@@ -47,6 +50,9 @@ pub(crate) fn check(history: &History) -> (Violations, usize) {
     }
     for gap in &history.backup_gaps {
         checker.report(Violation::BackupGap, gap.clone());
+    }
+    for evidence in lock_commands::check(history, SLACK) {
+        checker.report(Violation::UnlockedJob, evidence);
     }
     let undecided = all_keys().filter(|&key| !checker.check_linearizable(key)).count();
     for read in &history.reads {

@@ -14,6 +14,7 @@ use lictor_tests::{Client, Response};
 use serde_json::{Value, json};
 
 use crate::history::{History, Key, MS, Read, Row, SERVERS, Time, View, all_keys};
+use crate::lock_commands::Locks;
 
 /// Longer than every deadline, so that a request that times out has missed its deadline.
 pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(25);
@@ -35,6 +36,7 @@ pub(crate) struct Epoch {
     /// The time until which dropped packets may still delay some connections of a client agent. Its probes use
     /// another connection than its watchers, so they do not measure that.
     pub(crate) agents_delayed_until: AtomicU64,
+    pub(crate) locks: Locks,
     pub(crate) stop_clients: AtomicBool,
     pub(crate) stop_probes: AtomicBool,
     started: Instant,
@@ -53,6 +55,7 @@ impl Epoch {
             is_quiet: AtomicBool::new(false),
             suspend_watchers: AtomicBool::new(false),
             agents_delayed_until: AtomicU64::new(0),
+            locks: Locks::default(),
             stop_clients: AtomicBool::new(false),
             stop_probes: AtomicBool::new(false),
             started: Instant::now(),

@@ -16,6 +16,7 @@ use crate::history::{
     AGENTS, BACKUP_RESTART_TIME, Cursor, CutOff, DELIVERY_TIME, ENDPOINTS, Group, MS, Read, Restore, SECOND,
     SERVERS, Time, View, all_keys,
 };
+use crate::lock_commands;
 
 /// Timeout for the cluster to work again after a fault has ended.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -32,6 +33,9 @@ pub(crate) enum Fault {
     IsolateServer,
     /// Drops the packets in some directions between any of the processes.
     DropLinks,
+    /// Drops all packets of the connections that a lock command's host has, and sometimes of those that a server has. New
+    /// connections work. The command's lock is then deleted.
+    VanishConnections,
     LoseQuorum,
     /// Restores an earlier snapshot of this cluster, sometimes while a server is down.
     RestoreOwn,
@@ -43,13 +47,14 @@ pub(crate) enum Fault {
     InterruptBackup,
 }
 
-pub(crate) const FAULTS: [Fault; 11] = [
+pub(crate) const FAULTS: [Fault; 12] = [
     Fault::KillServer,
     Fault::KillAgent,
     Fault::PauseServer,
     Fault::PauseAgent,
     Fault::IsolateServer,
     Fault::DropLinks,
+    Fault::VanishConnections,
     Fault::LoseQuorum,
     Fault::RestoreOwn,
     Fault::RestoreForeign,
@@ -141,6 +146,7 @@ impl Injector<'_> {
                 let links: Vec<_> = all.filter(is_dropped).collect();
                 self.while_dropping(&links, hold)
             }
+            Fault::VanishConnections => self.vanish_connections(server),
             Fault::LoseQuorum => self.while_killed(&others, |_| cut_off(AGENTS.chain([server]).collect())),
             Fault::RestoreOwn => {
                 let killed = &others[..self.rng.pick(0..2)];
@@ -156,6 +162,49 @@ impl Injector<'_> {
             Fault::RestoreUnwatched => self.restore_unwatched(server),
             Fault::InterruptBackup => self.interrupt_backup(server, short),
         }
+    }
+
+    fn vanish_connections(&mut self, server: usize) -> Result<()> {
+        let (epoch, locks) = (self.epoch, &self.epoch.locks);
+        // A session that a restore has brought back may hold the previous lock for a long time.
+        let lock = locks.current.fetch_add(1, Ordering::Relaxed) + 1;
+        locks.is_pinned.store(true, Ordering::Relaxed);
+        let result = wait_until("a job to start", RECOVERY_TIMEOUT, || {
+            Ok(AGENTS
+                .into_iter()
+                .find(|host| locks.started[*host].load(Ordering::Relaxed) == lock))
+        })
+        .and_then(|host| {
+            let hosts = &[host, server][..self.rng.pick(1..3)];
+            let mut flows = Vec::new();
+            for &host in hosts {
+                flows.extend(self.network.flows(host)?);
+            }
+            // The test's own clients have no keepalive, and their timeouts would hide a missed deadline.
+            flows.retain(|flow| {
+                epoch
+                    .endpoints
+                    .iter()
+                    .any(|endpoint| endpoint.ip() == flow.peer.ip())
+            });
+            epoch.agents_delayed_until.store(Time::MAX, Ordering::Relaxed);
+            self.network.flow_rules("add", &flows)?;
+            self.log(&format!("  dropping {} connections of {hosts:?}", flows.len()))?;
+            let (target, sent) = (
+                format!("/v1/kv/{}/.lock", lock_commands::prefix(epoch, lock)),
+                epoch.now(),
+            );
+            retry("the lock to be deleted", || {
+                Ok(epoch.client(server).delete(&target)?.is_true())
+            })?;
+            let during = sent..epoch.now();
+            epoch.history().lock_deletions.push((lock, during));
+            epoch.pace(LONG_FAULT + SECOND);
+            epoch.agents_delayed_until.store(epoch.now(), Ordering::Relaxed);
+            self.network.flow_rules("del", &flows)
+        });
+        locks.is_pinned.store(false, Ordering::Relaxed);
+        result
     }
 
     fn interrupt_backup(&mut self, server: usize, short: Time) -> Result<()> {

@@ -7,6 +7,8 @@ use std::ops::Range;
 use lictor_proto::SessionId;
 use lictor_sim::invariants::linearizability::{Action, Operation};
 
+use crate::lock_commands::Job;
+
 /// Microseconds, usually since the start of the epoch.
 pub(crate) type Time = u64;
 pub(crate) const MS: Time = 1000;
@@ -179,6 +181,9 @@ pub(crate) struct History {
     pub(crate) writes: Vec<(Key, Operation)>,
     pub(crate) reads: Vec<Read>,
     pub(crate) holds: Vec<Hold>,
+    pub(crate) jobs: Vec<Job>,
+    /// For each forced release of a lock of the jobs, its number and the time from the request to its acknowledgement.
+    pub(crate) lock_deletions: Vec<(u64, Range<Time>)>,
     pub(crate) restores: Vec<Restore>,
     pub(crate) cut_offs: Vec<CutOff>,
     pub(crate) health: [Health; ENDPOINTS.end],

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! epoch ─┬─ clients, watchers ── requests ──┐
+//!        ├─ lock commands ── jobs ──────────┤
 //!        ├─ faults ── every kind once ──────┼──> history ──> checks
 //!        ├─ snapshot agents ── restores ────┤
 //!        └─ probes ── health and stalls ────┘
@@ -18,6 +19,7 @@ mod clients;
 mod epoch;
 mod faults;
 mod history;
+mod lock_commands;
 mod watchers;
 
 use std::collections::BTreeMap;
@@ -33,7 +35,7 @@ use crate::backups::SnapshotAgent;
 use crate::checks::Violations;
 use crate::epoch::{Epoch, STORE_READS, VALUES_RECEIVED};
 use crate::faults::{FAULTS, Injector};
-use crate::history::{AGENTS, Cursor, ENDPOINTS, Group, History, MS, SECOND, SERVERS};
+use crate::history::{AGENTS, Cursor, ENDPOINTS, Group, History, MS, SECOND, SERVERS, Time};
 use crate::watchers::{FORMS, Route, Watcher};
 
 /// Dead servers stay members, so that a quorum is always two of the three.
@@ -47,8 +49,17 @@ const HCL: &str = r#"
 /// large ones.
 const VALUE_CACHE_BYTES: [usize; 3] = [0, 64 << 10, 64 << 10];
 
+/// The group of keys of each writer, and its longest pause.
+const WRITERS: [(Group, Time); 5] = [
+    (Group::Hot, 400 * MS),
+    (Group::Hot, 400 * MS),
+    (Group::Hot, 400 * MS),
+    (Group::Warm, 3 * SECOND),
+    (Group::Cold, 20 * SECOND),
+];
+
 /// The counted events that every run must have, apart from the faults and the forms of watch.
-const REQUIRED: [&str; 20] = [
+const REQUIRED: [&str; 22] = [
     "get",
     "put",
     "cas",
@@ -59,6 +70,8 @@ const REQUIRED: [&str; 20] = [
     "acquire",
     "queued acquire",
     "renew",
+    "job finished",
+    "job stopped",
     "watch ?default",
     "watch ?consistent",
     "watch ?stale",
@@ -147,14 +160,7 @@ fn run_epoch(number: u64, cluster: &mut Cluster, network: &Network, rng: &mut Rn
             scope.spawn(move || clients::probe_stalls(epoch, endpoint));
         }
         let mut threads = Vec::new();
-        let hot = (Group::Hot, 400 * MS);
-        for (group, pause_max) in [
-            hot,
-            hot,
-            hot,
-            (Group::Warm, 3 * SECOND),
-            (Group::Cold, 20 * SECOND),
-        ] {
+        for (group, pause_max) in WRITERS {
             let rng = new_rng();
             threads.push(scope.spawn(move || clients::write_and_read(epoch, rng, group, pause_max)));
         }
@@ -176,6 +182,10 @@ fn run_epoch(number: u64, cluster: &mut Cluster, network: &Network, rng: &mut Rn
             let form = (Route::Key, false, Cursor::Index);
             let watcher = Watcher::new(epoch, new_rng(), threads.len(), form, endpoint, Group::Idle);
             threads.push(scope.spawn(move || watcher.run()));
+        }
+        for host in AGENTS {
+            let rng = new_rng();
+            threads.push(scope.spawn(move || lock_commands::run(epoch, network, host, rng)));
         }
         let result = Injector {
             epoch,
@@ -277,8 +287,8 @@ fn save(history: &History, violations: &Violations) -> Result<String> {
     }
     writeln!(
         file,
-        "{:?}\n{:?}\n{:?}",
-        history.restores, history.cut_offs, history.health
+        "{:?}\n{:?}\n{:?}\n{:?}\n{:?}",
+        history.restores, history.cut_offs, history.health, history.jobs, history.lock_deletions
     )?;
     history
         .writes
