@@ -11,6 +11,7 @@ use lictor_tests::{Cluster, Load, Server, ServerOptions, skip, wait_until};
 use rustix::process::Signal;
 
 use crate::server_maintenance::{await_healthy, await_log_text};
+use crate::stored_settings::set_coordinate;
 use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories, with_cluster};
 
 /// Returns the binary of the older build to upgrade from (the upgrade baseline), if `$LICTOR_BASELINE` names
@@ -34,6 +35,22 @@ fn cluster_version(server: &Server) -> Result<u64> {
     versions["Level"]
         .as_u64()
         .context("the response has no Level field")
+}
+
+/// Checks that a server of this build rejects the writes that a server of cluster version 1 could not apply.
+fn ensure_version_2_waits(server: &Server) -> Result<()> {
+    let autopilot = server.put(
+        "/v1/operator/autopilot/configuration",
+        r#"{"RedundancyZoneTag": "zone"}"#,
+    )?;
+    for response in [set_coordinate(server, server.node(), 1.0)?, autopilot] {
+        ensure!(
+            response.status != 200 && response.text().contains("version 2"),
+            "{}",
+            response.text()
+        );
+    }
+    Ok(())
 }
 
 #[test]
@@ -62,6 +79,9 @@ fn rolling_upgrade_allows_rollback_until_the_cluster_version_rises() -> Result<(
                     cluster_version(cluster.server(0))? == initial,
                     "the cluster version should not change while the upgrade baseline is a member"
                 );
+                if program.is_none() && initial < 2 {
+                    ensure_version_2_waits(cluster.server(0))?;
+                }
             }
             for number in [0, 1, 2] {
                 restart_with_binary(cluster, number, None)?;

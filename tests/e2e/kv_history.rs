@@ -384,3 +384,34 @@ fn old_versions_need_the_current_read_permission() -> Result<()> {
     assert_eq!(get("", "kv-retention/")?.json()?, json!([]));
     Ok(())
 }
+
+#[test]
+fn release_that_grants_the_lock_to_a_waiter_makes_one_version() -> Result<()> {
+    with_rule(HOUR, |server| {
+        let (holder, waiter) = (server.create_session("{}")?, server.create_session("{}")?);
+        ensure!(
+            server
+                .put(&format!("/v1/kv/app/lock?acquire={holder}"), "held")?
+                .is_true()
+        );
+        let (mut client, queue) = (server.client(), format!("/v1/kv/app/lock?acquire={waiter}&queue"));
+        let waiting = std::thread::spawn(move || client.put(&queue, "granted"));
+        server.await_waiting_requests(1)?;
+
+        ensure!(
+            server
+                .put(&format!("/v1/kv/app/lock?release={holder}"), "released")?
+                .is_true()
+        );
+
+        ensure!(
+            waiting
+                .join()
+                .map_err(|_| anyhow!("the thread panicked"))??
+                .is_true()
+        );
+        let history = server.get("/v1/kv/app/lock?history")?;
+        assert_eq!(column(&history, "Session")?, json!([waiter, holder]));
+        Ok(())
+    })
+}

@@ -276,6 +276,29 @@ fn tls_min_version_is_enforced() -> Result<()> {
 }
 
 #[test]
+fn tls_ecdh_curves_restricts_the_key_exchange() -> Result<()> {
+    let secure = start_with("tls { https { tls_ecdh_curves = [\"P384\"] } }\n")?;
+    let mut stream = secure.connect(rustls::ALL_VERSIONS, None)?;
+
+    assert_eq!(send_get(&mut stream, "/v1/status/leader")?.status, 200);
+
+    let group = stream
+        .conn
+        .negotiated_key_exchange_group()
+        .map(rustls::crypto::SupportedKxGroup::name);
+    assert_eq!(group, Some(rustls::NamedGroup::secp384r1));
+    // Connections between agents cannot obey this list, so the agent must not start with it.
+    let output = lictor_tests::run_binary(&[
+        "agent",
+        "-dev",
+        "-hcl",
+        r#"tls { defaults { tls_ecdh_curves = ["P384"] } }"#,
+    ])?;
+    assert!(String::from_utf8(output.stderr)?.contains("always use X25519"));
+    Ok(())
+}
+
+#[test]
 fn reload_applies_renewed_certificate() -> Result<()> {
     let mut secure = start(false)?;
     let renewed = TestCa::new()?;

@@ -64,6 +64,11 @@ def token(release, kind):
     return release.data("Secret", f"lictor-{kind}-token")["token"]
 
 
+def pod_containers(release):
+    specs = [item["spec"]["template"]["spec"] for kind in ["Job", "StatefulSet"] for item in release.all(kind)]
+    return [container for spec in specs for container in spec.get("initContainers", []) + spec["containers"]]
+
+
 def check_security(release, application):
     pod = release.servers[0]
     for name, secret in [("no", ""), ("the DNS", token(release, "dns")), ("the metrics", token(release, "metrics"))]:
@@ -71,6 +76,15 @@ def check_security(release, application):
             expect_refused(f"{path} with {name} token", lambda: application.request("lictor", pod, path, secret, options), "403")
     expect("services without a token", application.request("lictor", pod, "catalog/services"), "{}")
     expect_refused("plain HTTP", lambda: application.run(f"curl -sS http://{pod.address}:8500"), "Failed to connect")
+    endings = application.request("lictor", pod, "session/ended", token(release, "management"))
+    expect_in("the endings of the job's sessions", "lictor-chart/acl", endings)
+    for container in pod_containers(release):
+        arguments = " ".join(container.get("command", []) + container.get("args", []))
+        for variable in container.get("env", []):
+            if "secretKeyRef" in variable.get("valueFrom", {}):
+                expect(f"{variable['name']} among the arguments of {container['name']}", f"$({variable['name']})" in arguments, False)
+    for kind in ["dns", "metrics"]:
+        expect(f"the {kind} token among the endings", token(release, kind) in endings, False)
     eventually("doctor finds no problem", lambda: pod.run("lictor doctor"))
     expect("the mode of the data directory", pod.run("stat -c %A /var/lib/lictor/data")[4:].replace("S", "-"), "------")
 
