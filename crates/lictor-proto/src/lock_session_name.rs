@@ -37,7 +37,7 @@ fn split(rest: &str) -> Option<(&str, &str)> {
 
 /// Returns the first word of a shell command line that is not of the form `NAME=value`. The result is empty if there is
 /// no such word.
-fn program(mut command: &str) -> &str {
+pub fn program(mut command: &str) -> &str {
     loop {
         command = command.trim_start_matches(|next: char| next.is_whitespace() || "({;&|!'\"".contains(next));
         let end = command.find(|next: char| next.is_whitespace() || "=;&|<>()'\"`\\".contains(next));

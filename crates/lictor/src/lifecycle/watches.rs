@@ -70,8 +70,11 @@ fn client(config: &RuntimeConfig, watch: &WatchConfig) -> Result<Client, ClientE
 async fn run(client: Client, watch: WatchConfig) {
     let mut watched = RunningWatch::new(client, watch.query);
     let kind = &watch.kind;
+    // The arguments of a handler may contain a password, so the log names only its program.
     let handler = match &watch.handler {
-        WatchHandler::Command(command) => command.argv.join(" "),
+        WatchHandler::Command(command) => {
+            lictor_proto::lock_session_name::program(&command.argv.join(" ")).to_owned()
+        }
         WatchHandler::Http(_) => String::new(),
     };
     loop {
