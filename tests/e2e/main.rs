@@ -32,6 +32,7 @@ mod fair_locks;
 mod file_permissions;
 mod headers;
 mod ignored_input;
+mod install_deps;
 mod kv;
 mod kv_history;
 mod kv_lists;
