@@ -27,13 +27,15 @@ info:
 
     * A *flag* is set by its presence and its value is ignored: `?recurse=false` means the same as `?recurse`.
     * Unknown query parameters are ignored. If a parameter that takes one value is repeated, the first value is used.
+    * A write gets 400 if it has `ttl`, `queue` or `purge` and its endpoint does not support that. So does a write to keys
+      that has a parameter of a KV read, such as `match` or `limit`.
     * An empty `index`, `wait`, `max_stale`, `dc`, `from`, `access` or `accessor` counts as absent, as does any empty
       parameter under `/mod/v2`.
     * As in Consul, a query string with an unescaped `;` or a malformed escape gets 500 with an empty body.
     * Namespaces and partitions are Consul Enterprise features. The KV, session and lock endpoints under `/v1` reject `ns`,
       `partition`, `X-Consul-Namespace` and `X-Consul-Partition` with 400. Transactions ignore them.
     * Endpoints with consistency modes reject a `Cache-Control` header with 400 if its `max-age` or `stale-if-error` is not a
-      number of seconds. The header has no other effect.
+      number of seconds. The header has no other effect on these endpoints.
     * A JSON body is decoded regardless of `Content-Type`. Field names are case-insensitive and `null` counts as absent,
       except where a schema states otherwise. An integer cannot have a decimal point.
     * Indexes and flags are unsigned 64-bit integers, which a JavaScript number cannot always represent exactly.
@@ -1925,12 +1927,12 @@ components:
     max_stale:
       name: max_stale
       in: query
-      description: A positive value has the same effect as `stale`. It does not bound the staleness.
+      description: On these endpoints, a positive value has the same effect as `stale`, and does not bound the staleness.
       schema: {$ref: "#/components/schemas/Duration"}
     cached:
       name: cached
       in: query
-      description: Accepted for compatibility with Consul. It does not change the result.
+      description: Has no effect on these endpoints. Keys and sessions are never served from a cache.
       allowEmptyValue: true
       schema: {$ref: "#/components/schemas/Flag"}
     Last-Event-ID:

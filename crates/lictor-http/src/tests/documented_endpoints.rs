@@ -4,6 +4,13 @@ use super::TestServer;
 use crate::request::route::Route;
 use crate::routes::route_table::ROUTES;
 
+/// The lists of the service mesh. They respond with 200, but list no instance.
+const MESH_LISTS: [&str; 3] = [
+    "/v1/catalog/connect/",
+    "/v1/health/connect/",
+    "/v1/health/ingress/",
+];
+
 /// Determines an endpoint's support status from its responses to empty requests.
 async fn support(server: &TestServer, route: &Route) -> &'static str {
     let mut statuses = Vec::new();
@@ -16,6 +23,7 @@ async fn support(server: &TestServer, route: &Route) -> &'static str {
         all if all.iter().all(|(status, _)| *status == 501) => "not supported (501)",
         all if all.iter().all(|(_, acl_off)| *acl_off) => "supported (401 if ACLs are disabled)",
         all if all.iter().any(|(status, _)| *status == 501) => "partly supported (501 otherwise)",
+        _ if MESH_LISTS.contains(&route.path) => "not supported (always an empty list)",
         _ => "supported",
     }
 }
