@@ -379,6 +379,94 @@ fn session_is_renewed_while_child_runs() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn command_does_not_start_if_its_lock_was_lost_while_the_response_was_delayed() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul's lock command trusts a response of any age");
+    }
+    let (server, dir) = (Server::start()?, tempfile::tempdir()?);
+    let (gate, address) = delaying_proxy(server.http_addr())?;
+    let closed = gate.lock().map_err(|_| anyhow!("the gate is poisoned"))?;
+    let started = dir.path().join("started");
+    let _lock =
+        Cli::lictor(&server)?.start(&["lock", &address, "job", &format!(": >{}", started.display())])?;
+    let first = wait_until("the lock to be acquired", TIMEOUT, || {
+        holder(&server, "job/.lock")
+    })?;
+    server.delete("/v1/kv/job/.lock")?;
+    let (second, flags) = (server.create_session("{}")?, 0x2ddc_cbc0_58a5_0c18_u64);
+    assert!(
+        server
+            .put(&format!("/v1/kv/job/.lock?acquire={second}&flags={flags}"), "")?
+            .is_true()
+    );
+
+    // The delay is the input of this test.
+    std::thread::sleep(std::time::Duration::from_secs(5));
+    drop(closed);
+
+    server.await_waiting_requests(1)?;
+    assert!(
+        !started.exists(),
+        "the command ran although session {first} had lost the lock"
+    );
+    server.put(&format!("/v1/kv/job/.lock?release={second}&flags={flags}"), "")?;
+    wait_until("the command to start", TIMEOUT, || {
+        Ok(started.exists().then_some(()))
+    })
+}
+
+#[test]
+fn second_signal_ends_the_cleanup_at_a_stalled_agent() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul's lock command does not clean up after a signal");
+    }
+    let server = Server::start()?;
+    let (session, flags) = (server.create_session("{}")?, 0x2ddc_cbc0_58a5_0c18_u64);
+    server.put(&format!("/v1/kv/busy/.lock?acquire={session}&flags={flags}"), "")?;
+    let mut lock = Terminal::spawn(Cli::lictor(&server)?.command(&["lock", "busy", "true"]))?;
+    server.await_waiting_requests(1)?;
+    server.pause()?;
+
+    lock.type_keys("\x03")?;
+    lock.await_text("interrupt again to exit at once")?;
+    lock.type_keys("\x03")?;
+
+    lock.await_text("Shutdown triggered")?;
+    assert_eq!(lock.await_exit()?.code(), Some(1));
+    Ok(())
+}
+
+/// Starts a proxy that holds back each successful response to a write while the returned mutex is locked. Also returns the
+/// flag that selects the proxy.
+fn delaying_proxy(upstream: SocketAddr) -> Result<(Arc<Mutex<()>>, String)> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let (gate, address) = (
+        Arc::new(Mutex::new(())),
+        format!("-http-addr={}", listener.local_addr()?),
+    );
+    let shared = Arc::clone(&gate);
+    std::thread::spawn(move || -> Result<()> {
+        for client in listener.incoming() {
+            let (mut client, mut server) = (client?, TcpStream::connect(upstream)?);
+            let (requests, to_server, gate) = (client.try_clone()?, server.try_clone()?, Arc::clone(&shared));
+            std::thread::spawn(move || copy_stream(requests, to_server, None));
+            std::thread::spawn(move || -> Result<()> {
+                let mut buffer = [0; 4096];
+                while let len @ 1.. = server.read(&mut buffer)? {
+                    if buffer[..len].trim_ascii_end().ends_with(b"\ntrue") {
+                        drop(gate.lock());
+                    }
+                    client.write_all(&buffer[..len])?;
+                }
+                Ok(())
+            });
+        }
+        Ok(())
+    });
+    Ok((gate, address))
+}
+
 /// Starts a proxy that fails the first `failures` requests that contain `text`, and never responds to later ones.
 /// Returns the flag that selects it.
 fn stalling_proxy(upstream: SocketAddr, text: &'static str, failures: usize) -> Result<String> {

@@ -145,9 +145,7 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
                 }
             }
             Ok(Wait::Abandoned) => {
-                // Release the lock even though acquisition was cancelled, because the cancelled request may
-                // already have succeeded on the server.
-                release_and_clean_up(&options, &mut waiter, &client, ui).await?;
+                abandon(&options, &mut waiter, &client, &signals, ui).await;
                 return Err(not_acquired().because(waiter.obstacle()));
             }
             Err(error) => {
@@ -159,7 +157,7 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     }
 
     let has_failed = run_child(&options, &waiter.contender, &waiter.session, signals, &client, ui).await?;
-    let released = release_and_clean_up(&options, &mut waiter, &client, ui).await;
+    let released = report_cleanup(&options, release_and_clean_up(&mut waiter, &client).await, ui);
     if !has_failed || options.args.child_exit_code != Some(true) {
         return released.map(|()| 0);
     }
@@ -168,6 +166,33 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
         let _ = ui.warn(error.0);
     }
     Ok(CHILD_FAILED)
+}
+
+/// Cleans up after a wait that has not acquired the lock. A cancelled request may have acquired it nevertheless.
+async fn abandon(
+    options: &LockOptions,
+    waiter: &mut Waiter,
+    client: &Client,
+    signals: &JobSignals,
+    ui: &mut Ui<'_>,
+) {
+    let mut cleanup = std::pin::pin!(release_and_clean_up(waiter, client));
+    let cleaned = if let Ok(cleaned) = tokio::time::timeout(LATE_AFTER, &mut cleanup).await {
+        cleaned
+    } else {
+        let _ = ui.warn("Waiting for the agent to end the lock's session; interrupt again to exit at once");
+        tokio::select! {
+            cleaned = cleanup => cleaned,
+            () = wait_for_shutdown(signals, ui) => return,
+        }
+    };
+    if let Err(error) = &cleaned {
+        let _ = ui.warn(format_args!(
+            "Failed to end the lock's session, which will expire instead: {error}"
+        ));
+    } else {
+        let _ = report_cleanup(options, cleaned, ui);
+    }
 }
 
 /// Waits for a shutdown signal before the job has started.
@@ -413,23 +438,26 @@ impl LossMonitor {
 }
 
 /// Releases the lock, destroys the session, and deletes the lock key unless another client is using it.
-async fn release_and_clean_up(
-    options: &LockOptions,
-    Waiter {
+async fn release_and_clean_up(waiter: &mut Waiter, client: &Client) -> Result<Cleanup, LockError> {
+    let Waiter {
         contender, session, ..
-    }: &mut Waiter,
-    client: &Client,
-    ui: &mut Ui<'_>,
-) -> Result<(), CommandError> {
+    } = waiter;
     let release = async {
         let released = contender.release().await;
         session.destroy(client).await;
         released?;
         contender.clean_up().await
     };
-    let cleaned = tokio::time::timeout(RELEASE_TIMEOUT, release)
+    tokio::time::timeout(RELEASE_TIMEOUT, release)
         .await
-        .unwrap_or(Err(LockError::TimedOut));
+        .unwrap_or(Err(LockError::TimedOut))
+}
+
+fn report_cleanup(
+    options: &LockOptions,
+    cleaned: Result<Cleanup, LockError>,
+    ui: &mut Ui<'_>,
+) -> Result<(), CommandError> {
     match cleaned {
         Ok(Cleanup::Done) => options.print_verbose(ui, "Cleanup succeeded"),
         Ok(Cleanup::InUse) => options.print_verbose(ui, "Cleanup aborted, lock in use"),

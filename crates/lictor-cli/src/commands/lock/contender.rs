@@ -5,6 +5,7 @@ use std::time::Duration;
 use lictor_client::Client;
 use tokio::time::{Instant, timeout_at};
 
+use super::monitor::ACQUISITION_AGE_MAX;
 use super::mutex::Mutex;
 use super::semaphore::Semaphore;
 use super::{LockError, LockOptions, LossMonitor};
@@ -49,9 +50,15 @@ impl Contender {
     /// deadline ends only the wait for other holders, so a free lock is always acquired. If this future is
     /// cancelled, the lock may or may not be held.
     pub(super) async fn acquire(&mut self, deadline: Option<Instant>) -> Result<bool, LockError> {
-        match self {
-            Self::Mutex(mutex) => mutex.acquire(deadline).await,
-            Self::Semaphore(semaphore) => semaphore.acquire(deadline).await,
+        loop {
+            let (is_acquired, attempted_at) = match self {
+                Self::Mutex(mutex) => (mutex.acquire(deadline).await?, mutex.attempted_at),
+                Self::Semaphore(semaphore) => (semaphore.acquire(deadline).await?, semaphore.attempted_at),
+            };
+            // The lock may have passed on while a late response was in transit. Acquiring a held lock again does no harm.
+            if !is_acquired || attempted_at.elapsed() <= ACQUISITION_AGE_MAX {
+                return Ok(is_acquired);
+            }
         }
     }
 

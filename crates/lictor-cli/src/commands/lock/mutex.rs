@@ -18,6 +18,8 @@ pub(super) struct Mutex {
     session: String,
     /// The fencing token of the last acquisition. Consul returns none.
     pub(super) fencing_token: Option<u64>,
+    /// When the last request to acquire the lock was sent.
+    pub(super) attempted_at: Instant,
     /// Why the last attempt did not acquire the lock.
     pub(super) obstacle: Option<String>,
 }
@@ -29,6 +31,7 @@ impl Mutex {
             path: format!("kv/{key}"),
             session,
             fencing_token: None,
+            attempted_at: Instant::now(),
             obstacle: None,
         }
     }
@@ -39,6 +42,7 @@ impl Mutex {
             path: self.path.clone(),
             session: self.session.clone(),
             fencing_token: self.fencing_token,
+            attempted_at: self.attempted_at,
             obstacle: None,
         }
     }
@@ -67,6 +71,7 @@ impl Mutex {
                 .with("acquire", &self.session)
                 .with("flags", LOCK_FLAGS.to_string())
                 .with("explain", "");
+            self.attempted_at = Instant::now();
             let response = self.client.send(request).await;
             let response = response.map_err(LockError::context("acquire lock"))?;
             if response.is_true() {
@@ -89,7 +94,14 @@ impl Mutex {
     /// read.
     pub(super) async fn watch(self, retries: u32) {
         let is_held = |response: &ApiResponse| matches!(parse_entry(response), Ok(Some(entry)) if entry.session == self.session);
-        monitor::wait_for_loss(self.client, ApiRequest::get(&self.path), retries, is_held).await;
+        monitor::wait_for_loss(
+            self.client,
+            ApiRequest::get(&self.path),
+            self.attempted_at,
+            retries,
+            is_held,
+        )
+        .await;
     }
 
     pub(super) async fn release(&mut self) -> Result<(), LockError> {

@@ -42,6 +42,8 @@ pub(super) struct Semaphore {
     prefix: String,
     session: String,
     limit: u64,
+    /// When the last request that could acquire a slot, or show it as acquired, was sent.
+    pub(super) attempted_at: Instant,
     /// Why the last attempt did not acquire a slot.
     pub(super) obstacle: Option<String>,
 }
@@ -53,6 +55,7 @@ impl Semaphore {
             prefix: format!("kv/{prefix}"),
             session,
             limit,
+            attempted_at: Instant::now(),
             obstacle: None,
         }
     }
@@ -63,6 +66,7 @@ impl Semaphore {
             prefix: self.prefix.clone(),
             session: self.session.clone(),
             limit: self.limit,
+            attempted_at: self.attempted_at,
             obstacle: None,
         }
     }
@@ -93,6 +97,7 @@ impl Semaphore {
                 .with("recurse", "")
                 .with("wait", BLOCKING_WAIT)
                 .with_optional("index", index.map(|index: u64| index.to_string()));
+            self.attempted_at = Instant::now();
             // Only a query with an index waits for other holders.
             let Some(response) = until(index.and(deadline), self.client.send(request)).await else {
                 return Ok(false);
@@ -113,6 +118,7 @@ impl Semaphore {
                 continue;
             }
             state.holders.holders.insert(self.session.clone(), true);
+            self.attempted_at = Instant::now();
             if self.write(&state).await? {
                 return Ok(true);
             }
@@ -128,7 +134,14 @@ impl Semaphore {
             self.parse_state(response)
                 .is_ok_and(|state| state.holders.holders.contains_key(&self.session))
         };
-        monitor::wait_for_loss(self.client.with_new_connection(), request, retries, is_held).await;
+        monitor::wait_for_loss(
+            self.client.with_new_connection(),
+            request,
+            self.attempted_at,
+            retries,
+            is_held,
+        )
+        .await;
     }
 
     pub(super) async fn release(&mut self) -> Result<(), LockError> {

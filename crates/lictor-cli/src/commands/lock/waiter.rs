@@ -74,7 +74,10 @@ impl Waiter {
     ) -> Result<Wait, LockError> {
         if self.is_session_lost {
             // The old session may still exist, and may have acquired the lock with a request whose response was lost.
-            self.contender.release().await?;
+            self.contender.release().await.map_err(|error| match error {
+                LockError::Client { source, .. } => LockError::context("replace the expired session")(source),
+                other => other,
+            })?;
             self.session.destroy(client).await;
             let successor = Self::new(options, client).await?;
             *self = Self {
