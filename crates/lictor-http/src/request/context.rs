@@ -88,6 +88,8 @@ pub(crate) struct ParsedHeaders {
     pub(crate) enterprise: EnterpriseHeaders,
     /// Whether the `Cache-Control` header is malformed.
     pub(crate) bad_cache_control: bool,
+    /// The highest age that `Cache-Control` accepts, at least 1, or 0 if it sets no limit.
+    pub(crate) age_max_ms: u32,
     /// Whether a `Content-Type` header is present.
     pub(crate) content_type: bool,
     /// The value of [`X_WAITED_MS`], or 0.
@@ -96,14 +98,17 @@ pub(crate) struct ParsedHeaders {
 
 impl ParsedHeaders {
     pub(crate) fn parse(headers: &HeaderMap) -> Self {
+        let control = headers
+            .get(header::CACHE_CONTROL)
+            .map(|value| CacheControl::parse(value.as_bytes()));
+        let age_max = control.flatten().and_then(|control| control.age_max);
         Self {
             gzip: headers
                 .get(header::ACCEPT_ENCODING)
                 .is_some_and(|v| accepts_gzip(v.as_bytes())),
             enterprise: EnterpriseHeaders::parse(headers),
-            bad_cache_control: headers
-                .get(header::CACHE_CONTROL)
-                .is_some_and(|v| CacheControl::parse(v.as_bytes()).is_none()),
+            bad_cache_control: matches!(control, Some(None)),
+            age_max_ms: age_max.map_or(0, |age| super::read_options::bound_ms(age).max(1)),
             content_type: headers.contains_key(header::CONTENT_TYPE),
             waited_ms: headers
                 .get(X_WAITED_MS)
@@ -479,7 +484,7 @@ impl RequestContext {
     /// Returns 400 with Consul's message for an invalid parameter.
     pub(crate) fn read_options(&self) -> Result<ReadOptions, ApiError> {
         let options = parse_read_options(self.query(), self.parsed_headers, &self.api.limits)?;
-        let mut options = options.for_route(self.route, self.param(), self.query());
+        let mut options = options.for_route(self.route, self.param(), self.query(), self.parsed_headers);
         if options.max_stale_ms != 0 && options.is_too_stale(self.api.node.leader_contact()) {
             options.consistency = Consistency::Default;
         }

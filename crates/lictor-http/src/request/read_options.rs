@@ -45,18 +45,33 @@ impl ReadOptions {
             && contact.staleness_ms() > self.max_stale_ms.into()
     }
 
-    /// Applies `?cached` and `?max_stale` as far as the route supports them. `path` may omit the route's prefix.
-    pub(crate) fn for_route(mut self, route: &Route, path: &[u8], query: Query<'_>) -> Self {
-        if self.consistency == Consistency::Default && route.is_cached(path, query) {
-            (self.consistency, self.is_cached) = (Consistency::Stale, true);
+    /// Applies `?cached`, `Cache-Control` and `?max_stale` as far as the route supports them. `path` may omit the route's prefix.
+    pub(crate) fn for_route(
+        mut self,
+        route: &Route,
+        path: &[u8],
+        query: Query<'_>,
+        headers: ParsedHeaders,
+    ) -> Self {
+        if route.is_cached(path, query) {
+            self.max_stale_ms = headers.age_max_ms;
+            if self.consistency == Consistency::Default {
+                (self.consistency, self.is_cached) = (Consistency::Stale, true);
+            }
         }
         if route.max_stale != MaxStale::Unbounded
             && let Ok(Some(bound)) = max_stale(query)
+            && (self.max_stale_ms == 0 || bound_ms(bound) < self.max_stale_ms)
         {
-            self.max_stale_ms = u32::try_from(bound.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX);
+            self.max_stale_ms = bound_ms(bound);
         }
         self
     }
+}
+
+/// Converts a bound on staleness to milliseconds, rounding up.
+pub(super) fn bound_ms(bound: Duration) -> u32 {
+    u32::try_from(bound.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }
 
 /// Parses the consistency mode, `?index` and `?wait` like `RequestContext::read_options`, but without a

@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::request::api_state::ApiState;
-use crate::request::cache_control::{CacheControl, X_CACHE_UNTIL_NS};
+use crate::request::cache_control::X_CACHE_UNTIL_NS;
 use crate::request::context::{self, ParsedHeaders};
 use crate::request::query_string::Query;
 use crate::request::read_options::{self, ReadOptions};
@@ -57,7 +57,6 @@ pub(super) struct TokenDigest(Digest);
 pub(super) struct CachedRead {
     key: (TokenDigest, Digest),
     options: ReadOptions,
-    age_max: Option<Duration>,
     arrived: Instant,
 }
 
@@ -103,23 +102,14 @@ impl CachedRead {
     pub(super) fn parse(api: &ApiState, route: &Route, parts: &Parts) -> Result<Self, ApiError> {
         let (path, text) = (parts.uri.path().as_bytes(), parts.uri.query().unwrap_or_default());
         let (query, headers) = (Query::new(text.as_bytes()), ParsedHeaders::parse(&parts.headers));
-        let options = read_options::parse(query, headers, &api.limits)?.for_route(route, path, query);
+        let options =
+            read_options::parse(query, headers, &api.limits)?.for_route(route, path, query, headers);
         context::check_datacenter(query, api)?;
-        let control = parts.headers.get(header::CACHE_CONTROL);
-        let control = control.and_then(|value| CacheControl::parse(value.as_bytes()));
-        let max_stale =
-            (options.max_stale_ms != 0).then(|| Duration::from_millis(options.max_stale_ms.into()));
         let mut target = query.canonical_target(path);
         target.push(headers.gzip.into());
         Ok(Self {
             key: (TokenDigest::of(parts), Sha256::digest(target)),
             options,
-            age_max: control
-                .unwrap_or_default()
-                .age_max
-                .into_iter()
-                .chain(max_stale)
-                .min(),
             arrived: Instant::now(),
         })
     }
@@ -248,7 +238,7 @@ impl LastResults {
         let age_at_server = Duration::from_millis(number(&last.headers, "x-consul-lastcontact").unwrap_or(0));
         let age = age_at_server.saturating_add(last.received_at.elapsed());
         let is_acceptable = last.is_valid(generation, now_ns())
-            && read.age_max.is_none_or(|age_max| age <= age_max)
+            && (read.options.max_stale_ms == 0 || age.as_millis() < read.options.max_stale_ms.into())
             // The client has seen a newer result elsewhere.
             && index(&last.headers).is_none_or(|index| index >= read.options.cursor.index);
         if !is_acceptable {
@@ -405,7 +395,6 @@ mod tests {
             key: (TokenDigest(Sha256::digest(token.to_le_bytes())), [0; 32]),
             options: read_options::parse(Query::new(b""), ParsedHeaders::default(), &Limits::default())
                 .unwrap(),
-            age_max: None,
             arrived: Instant::now(),
         };
         results.insert(read, &HeaderMap::new(), body, 0, u64::MAX);
