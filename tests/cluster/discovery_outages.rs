@@ -34,7 +34,7 @@ fn with_servers(count: usize, hcl: &str, test: impl FnOnce(&mut Cluster) -> Resu
 
 fn acl_hcl(down_policy: &str) -> String {
     format!(
-        r#"acl {{ enabled = true default_policy = "deny" down_policy = "{down_policy}"
+        r#"acl {{ enabled = true default_policy = "deny" down_policy = "{down_policy}" token_ttl = "1s"
         tokens {{ initial_management = "{MANAGEMENT_TOKEN}" agent = "{MANAGEMENT_TOKEN}" }} }}"#
     )
 }
@@ -196,6 +196,17 @@ fn last_result_is_served_only_to_a_token_that_received_it_and_was_not_denied_sin
         for token in [&reader, &deleted.0, &narrowed.0] {
             ensure!(lists_web(&read(&agent, token, CACHED)?));
         }
+        let (local, accessor) = create_token(server, "local", READ_WEB)?;
+        ensure!(lists_web(&read(&agent, &local, CACHED)?));
+        manage(
+            server,
+            "DELETE",
+            &format!("/v1/acl/token/{accessor}"),
+            &Value::Null,
+        )?;
+        wait_until("the agent's own endpoints to deny the token", TIMEOUT, || {
+            Ok((read(&agent, &local, "/v1/agent/services")?.status == 403).then_some(()))
+        })?;
         manage(
             server,
             "DELETE",
@@ -215,7 +226,7 @@ fn last_result_is_served_only_to_a_token_that_received_it_and_was_not_denied_sin
 
         ensure!(lists_web(&read(&agent, &reader, CACHED)?));
         assert_eq!(read(&agent, &narrowed.0, CACHED)?.json()?, json!([]));
-        for token in [&newcomer, &deleted.0, "", "unknown"] {
+        for token in [&newcomer, &deleted.0, &local, "", "unknown"] {
             assert_eq!(read(&agent, token, CACHED)?.status, 500, "{token}");
         }
         Ok(())

@@ -23,7 +23,7 @@ pub use method::error::{BindingRuleError, ConfigError, LoginError};
 pub use method::identity::Identity;
 pub use method::{AUTH_METHOD_TYPES, Authenticator};
 pub use name_validation::{is_valid_identity_name, is_valid_policy_name, is_valid_role_name};
-pub use resolver::TokenResolver;
+pub use resolver::{TokenResolver, UnknownTokenHook};
 pub use rule_sources::{RuleSource, SourcedRule, TokenPermissions};
 pub use secret_comparison::Secret;
 pub use settings::{AclSettings, DownPolicy};

@@ -2,7 +2,7 @@
 //! agent asks a server.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,7 +35,11 @@ pub struct TokenResolver {
     /// The ACL tokens configured for this agent itself, such as its default token and its recovery token.
     agent_tokens: Arc<lictor_agent::Tokens>,
     token_cache: RwLock<TokenCache>,
+    unknown_token_hook: OnceLock<UnknownTokenHook>,
 }
+
+/// Receives the secret of a token that does not exist.
+pub type UnknownTokenHook = Box<dyn Fn(&str) + Send + Sync>;
 
 impl TokenResolver {
     /// Creates a resolver with an empty cache. `agent_tokens` provides the default and recovery tokens.
@@ -45,6 +49,7 @@ impl TokenResolver {
             settings,
             agent_tokens,
             token_cache: RwLock::default(),
+            unknown_token_hook: OnceLock::new(),
         }
     }
 
@@ -170,6 +175,11 @@ impl TokenResolver {
         )))
     }
 
+    /// Makes a client agent call `hook` with each secret that a server reports as unknown. Only the first call has an effect.
+    pub fn set_unknown_token_hook(&self, hook: UnknownTokenHook) {
+        let _ = self.unknown_token_hook.set(hook);
+    }
+
     /// Resolves a token on a client agent, from the cache or else from a server.
     ///
     /// # Errors
@@ -222,6 +232,9 @@ impl TokenResolver {
         let token = granted.token.filter(|token| !is_expired(token));
         if token.is_none() && secret.as_str() != ANONYMOUS_SECRET {
             self.token_cache.write().remove(&secret);
+            if let Some(hook) = self.unknown_token_hook.get() {
+                hook(secret.as_str());
+            }
             return Err(TokenError::NotFound);
         }
         let compiled = self.compile(&token.clone().unwrap_or_default(), &granted.policies)?;

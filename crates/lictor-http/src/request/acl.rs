@@ -163,6 +163,13 @@ impl Acl {
         resolver.allows_cached_key_read(state, &resolver.secret_or_default(secret()), key)
     }
 
+    /// See [`TokenResolver::set_unknown_token_hook`].
+    pub(crate) fn set_unknown_token_hook(&self, hook: lictor_auth::UnknownTokenHook) {
+        if let Some(resolver) = &self.0 {
+            resolver.set_unknown_token_hook(hook);
+        }
+    }
+
     /// Drops the cached tokens that have not been used for a while. Call it every ten seconds.
     pub(crate) fn expire_tokens(&self) {
         if let Some(resolver) = &self.0 {

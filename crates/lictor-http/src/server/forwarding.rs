@@ -54,9 +54,11 @@ impl Upstream {
         api.metric_sources
             .lock()
             .push(Box::new(move |encoder| exported.export(encoder)));
+        let last_results = LastResults::new();
+        last_results.follow_denials(api);
         Self {
             bases,
-            last_results: LastResults::new(),
+            last_results,
             proxy: Proxy::new(node.clone(), Arc::clone(&api.forwarding)),
             quotas: Default::default(),
         }

@@ -132,6 +132,14 @@ impl LastResults {
         })
     }
 
+    /// Drops all results of a token when the agent's own endpoints find that it does not exist.
+    pub(super) fn follow_denials(self: &Arc<Self>, api: &ApiState) {
+        let this = Arc::clone(self);
+        (api.acl).set_unknown_token_hook(Box::new(move |secret| {
+            this.forget(TokenDigest(Sha256::digest(secret)));
+        }));
+    }
+
     /// Returns the response that `forward` gets from a server, or else the last result.
     pub(super) async fn serve<F: Future<Output = Forwarded> + Send + 'static>(
         self: Arc<Self>,
