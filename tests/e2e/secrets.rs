@@ -83,7 +83,18 @@ fn use_secrets_in_checks(acl: &mut AclServer) -> Result<()> {
             Ok((checks[name]["Output"] != "").then_some(()))
         })?;
     }
-    Ok(())
+    // The ending of a session records the output of the check that caused it.
+    let url = format!("http://{closed}/health?token={MARKER}-query");
+    let check = json!({"Name": "query", "HTTP": url, "Interval": "3s", "Status": "passing", "FailuresBeforeCritical": 2});
+    acl.admin_request("PUT", "/v1/agent/check/register", &check)?;
+    acl.admin_request("PUT", "/v1/session/create", &json!({"NodeChecks": ["query"]}))?;
+    wait_until("the check to end the session", TIMEOUT, || {
+        let endings = acl.admin_request("GET", "/v1/session/ended", &Value::Null)?;
+        Ok(endings.to_string().contains("/health").then_some(()))
+    })?;
+    // As in Consul, the check's own output has the whole URL.
+    acl.admin_request("PUT", "/v1/agent/check/deregister/query", &Value::Null)
+        .map(drop)
 }
 
 fn use_secrets_in_commands(acl: &mut AclServer, cli: &Cli) -> Result<String> {
@@ -191,6 +202,39 @@ fn no_secret_reaches_logs_metrics_endings_or_diagnostics() -> Result<()> {
             text.lines().filter(is_leak).collect::<Vec<_>>(),
             [""; 0],
             "{place}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn error_in_a_configuration_file_does_not_quote_a_secret() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("this test is specific to Lictor");
+    }
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("agent.hcl");
+    let webhook =
+        format!(r#"handler_type = "http" http_handler_config {{ path = "ht tp://user:{MARKER}@host/" }}"#);
+    for hcl in [
+        format!("acl {{ tokens {{ agent = x{MARKER} }} }}"),
+        format!("acl {{ tokens {{ agent \"{MARKER}\" }} }}"),
+        format!("acl {{ tokens {{ agent = [\"{MARKER}\", \"\"] }} }}"),
+        format!("acl {{ tokens = \"{MARKER}\" }}"),
+        format!("encrypt = \"{MARKER}\""),
+        format!(r#"watches = [{{ type = "key" key = "k" {webhook} }}]"#),
+    ] {
+        fs::write(
+            &file,
+            format!("data_dir = \"data\" bind_addr = \"127.0.0.1\"\n{hcl}\n"),
+        )?;
+
+        let output = lictor_tests::run_binary(&["validate", &file.display().to_string()])?;
+
+        let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
+        ensure!(
+            !output.status.success() && !printed.contains(MARKER),
+            "{hcl}: {printed}"
         );
     }
     Ok(())

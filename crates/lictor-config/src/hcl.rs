@@ -13,7 +13,13 @@ use crate::ConfigFormat;
 /// Returns the position of the first syntax error, and a message with the expected and the actual token.
 pub(crate) fn parse(text: &str, format: ConfigFormat) -> Result<Value, (Position, String)> {
     let settings = lictor_hcl::parse(text).map_err(|error| {
-        let message = format!("expected {}, found {}", error.expected, error.found);
+        // The misplaced text may be a secret, and this message is logged.
+        let found = match error.found.chars().next() {
+            Some('"') if error.found.len() > 1 => "a string",
+            Some(first) if first.is_alphanumeric() && !error.found.contains(' ') => "an unquoted word",
+            _ => &error.found,
+        };
+        let message = format!("expected {}, found {found}", error.expected);
         (error.at, message)
     })?;
     // The HCL parser accepts more than strict JSON, so validate JSON separately.
@@ -135,12 +141,12 @@ mod tests {
             (
                 ConfigFormat::Hcl,
                 "a = 1\n  b = web\n",
-                "2:7: expected a value (a double-quoted string, a number, true, false, a list or an object), found web",
+                "2:7: expected a value (a double-quoted string, a number, true, false, a list or an object), found an unquoted word",
             ),
             (
                 ConfigFormat::Hcl,
                 "datacenter \"a\"\nserver = true\n",
-                "1:12: expected \"=\" or \"{\", found \"a\"",
+                "1:12: expected \"=\" or \"{\", found a string",
             ),
             (
                 ConfigFormat::Hcl,
@@ -150,9 +156,13 @@ mod tests {
             (
                 ConfigFormat::Json,
                 "{\n\"server\": tru\n}",
-                "2:11: expected a value (a double-quoted string, a number, true, false, a list or an object), found tru",
+                "2:11: expected a value (a double-quoted string, a number, true, false, a list or an object), found an unquoted word",
             ),
-            (ConfigFormat::Json, "{\"a\" 1}", "1:6: expected \":\", found 1"),
+            (
+                ConfigFormat::Json,
+                "{\"a\" 1}",
+                "1:6: expected \":\", found an unquoted word",
+            ),
             (ConfigFormat::Json, "{\"a\": [1,]}", "1:10: expected value"),
         ] {
             assert_eq!(read(text, format), Err(expected.to_owned()), "{text}");

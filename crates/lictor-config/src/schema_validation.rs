@@ -308,6 +308,8 @@ impl Checker<'_> {
 
     fn type_error(&self, value: &Value, path: &str, expected: &str) -> ConfigError {
         let found = match &value.kind {
+            // In `tokens = "SECRET"`, the user has forgotten the inner key. This message is logged.
+            HclKind::Text(_) if expected.contains("object") => "a string".to_owned(),
             HclKind::Text(text) => match text.char_indices().nth(VALUE_PREVIEW_CHARS) {
                 Some((end, _)) => format!("{:?}...", &text[..end]),
                 None => format!("{text:?}"),

@@ -125,9 +125,7 @@ fn parse_webhook(value: &Value) -> Result<Webhook, String> {
     }
     let method = text("method").unwrap_or("POST");
     Ok(Webhook {
-        url: uri.ok_or_else(|| {
-            format!("http_handler_config.path: {url:?} is not an absolute URL such as \"https://host/hook\"")
-        })?,
+        url: uri.ok_or("http_handler_config.path is not an absolute URL such as \"https://host/hook\"")?,
         method: Method::try_from(method)
             .map_err(|_| format!("http_handler_config.method: {method:?} is not a valid HTTP method"))?,
         headers,
@@ -188,7 +186,7 @@ mod tests {
             ),
             (
                 json!({"type": "nodes", "handler_type": "http"}),
-                "http_handler_config.path: \"\"",
+                "http_handler_config.path is not",
             ),
         ] {
             let error = WatchConfig::parse(&value).expect_err(expected);

@@ -28,7 +28,7 @@ pub(crate) fn cause_of_check(reason: SessionEndReason, check: &CheckRow) -> Sess
     SessionEnding {
         check_id: check.check_id.clone(),
         check_service: check.service_name.clone(),
-        check_output: truncated(if is_critical { &check.output } else { "" }),
+        check_output: truncated(&without_queries(if is_critical { &check.output } else { "" })),
         ..cause(reason)
     }
 }
@@ -77,6 +77,29 @@ impl State {
             ..cause
         }
     }
+}
+
+/// Removes the query from each URL in a check's output. A query may contain a token, and endings are logged.
+fn without_queries(output: &str) -> String {
+    let mut kept = String::new();
+    for word in output.split_inclusive(|next: char| next.is_whitespace() || next == '"') {
+        match word.split_once('?').filter(|(url, _)| url.contains("://")) {
+            Some((url, query)) => {
+                kept.push_str(url);
+                kept.extend(
+                    query
+                        .chars()
+                        .next_back()
+                        .filter(|last| last.is_whitespace() || *last == '"'),
+                );
+            }
+            None => kept.push_str(word),
+        }
+        if kept.len() > TEXT_MAX_BYTES {
+            break;
+        }
+    }
+    kept
 }
 
 fn truncated(text: &str) -> String {
