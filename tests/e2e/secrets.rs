@@ -149,33 +149,21 @@ fn no_secret_reaches_logs_metrics_endings_or_diagnostics() -> Result<()> {
                    {{ type = "key" key = "app/k" token = "{MANAGEMENT_TOKEN}" args = ["false", "{MARKER}-argument"] }}]"#
     ))?;
     let (cli, dir) = (Cli::lictor(&acl.server)?, tempfile::tempdir()?);
-    let file = dir.path().join("token");
-    fs::write(&file, format!("{TOKEN}\n"))?;
     acl.create_token("app", r#"key_prefix "app/" { policy = "read" }"#)?;
     let mut places = Vec::new();
 
-    let secret = format!("-secret=@{}", file.display());
-    places.push((
-        "token creation",
-        run(&cli, &["acl", "token", "create", "-policy-name=app", &secret])?,
-    ));
-    ensure!(
-        acl.request(TOKEN, "GET", "/v1/acl/token/self", "")?.status == 200,
-        "{places:?}"
-    );
+    acl.admin_request(
+        "PUT",
+        "/v1/acl/token",
+        &json!({"SecretID": TOKEN, "Policies": [{"Name": "app"}]}),
+    )?;
     use_secrets_in_requests(&mut acl)?;
     use_secrets_in_checks(&mut acl)?;
     places.push(("lock", use_secrets_in_commands(&mut acl, &cli)?));
 
     let endings = run(&cli, &["session", "list", "-ended"])?;
-    for name in [
-        "Consul lock for 'true' at 'jobs/x",
-        "Consul lock for 'dump' at 'jobs/consul/.lock'",
-    ] {
-        ensure!(endings.contains(name), "{endings}");
-    }
     places.extend([
-        ("session list", endings),
+        ("session list", endings.clone()),
         ("doctor", run(&cli, &["doctor"])?),
         ("info", run(&cli, &["info"])?),
     ]);
@@ -203,6 +191,12 @@ fn no_secret_reaches_logs_metrics_endings_or_diagnostics() -> Result<()> {
             [""; 0],
             "{place}"
         );
+    }
+    for name in [
+        "Consul lock for 'true' at 'jobs/x",
+        "Consul lock for 'dump' at 'jobs/consul/.lock'",
+    ] {
+        ensure!(endings.contains(name), "{endings}");
     }
     Ok(())
 }
@@ -237,5 +231,28 @@ fn error_in_a_configuration_file_does_not_quote_a_secret() -> Result<()> {
             "{hcl}: {printed}"
         );
     }
+    Ok(())
+}
+
+#[test]
+fn token_is_created_from_a_file_without_printing_its_secret() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul's -secret takes only the secret itself");
+    }
+    let (mut acl, dir) = (AclServer::start()?, tempfile::tempdir()?);
+    let file = dir.path().join("token");
+    fs::write(&file, format!("{TOKEN}\n"))?;
+    let secret = format!("-secret=@{}", file.display());
+
+    let printed = run(
+        &Cli::lictor(&acl.server)?,
+        &["acl", "token", "create", "-templated-policy=builtin/dns", &secret],
+    )?;
+
+    ensure!(
+        acl.request(TOKEN, "GET", "/v1/acl/token/self", "")?.status == 200,
+        "{printed}"
+    );
+    ensure!(!printed.contains(MARKER), "{printed}");
     Ok(())
 }
