@@ -9,7 +9,7 @@
 //!        └─ probes ── health and stalls ────┘
 //! ```
 //!
-//! An epoch takes about a minute. Its history is then checked and dropped, and the next epoch uses the same
+//! An epoch takes about 100 s. Its history is then checked and dropped, and the next epoch uses the same
 //! cluster. `ROBUSTNESS_SECONDS` sets the duration (default 60; `make soak` runs for an hour). `ROBUSTNESS_SEED`
 //! repeats the random choices of a run, but not the timing. Times in reports are microseconds into the epoch.
 

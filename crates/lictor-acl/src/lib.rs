@@ -38,7 +38,7 @@
 //!   name for each rule. A check takes well under a microsecond, does not allocate, and can run on any
 //!   thread.
 //! * **Default policy.** See [`DefaultPolicy`]. Even with `allow`, access to tokens and snapshots requires an
-//!   `acl` rule. [`Authorizer::management`] has the permissions of a management token.
+//!   `acl` rule. [`DefaultPolicy::Manage`] gives the permissions of a management token.
 //! * **Lists.** [`Authorizer::allows_prefix`] reports whether all rows under a prefix get the same decision,
 //!   in which case no row needs its own check.
 //! * **Errors.** A denial names the missing permission: `'key:write' on "a"` is built from
