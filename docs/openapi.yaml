@@ -572,7 +572,11 @@ paths:
             schema:
               type: object
               required: [MaxAge]
+              additionalProperties: false
               properties:
+                Prefix: {$ref: "#/components/schemas/Ignored"}
+                Floor: {$ref: "#/components/schemas/Ignored"}
+                Bytes: {$ref: "#/components/schemas/Ignored"}
                 MaxAge:
                   description: How long a version is kept after it was replaced, from 1 second to 366 days.
                   $ref: "#/components/schemas/Duration"
@@ -1304,7 +1308,7 @@ paths:
       operationId: saveSnapshot
       tags: [Operations]
       summary: Save a snapshot, or stream the Raft log
-      description: Requires `acl:write`, because snapshots and the log contain token secrets.
+      description: Requires `acl:write`, because snapshots and the log contain token secrets. `from` and `cluster` get 400 without `log`.
       parameters:
         - name: log
           in: query
@@ -2292,6 +2296,9 @@ components:
     StringMap:
       type: [object, "null"]
       additionalProperties: {type: string}
+    DefaultTenancy:
+      description: A namespace or partition. Any name other than `default` needs Consul Enterprise, and gets 400.
+      anyOf: [{enum: ["", default]}, {not: {type: string}}]
     Ignored:
       description: Accepted for compatibility with Consul, and ignored.
     IgnoredString:
@@ -2505,7 +2512,7 @@ components:
           description: The check that ended the session.
           type: string
         CheckOutput:
-          description: The start of that check's output, if the token may read the check.
+          description: The start of that check's output without the queries of URLs, if the token may read the check.
           type: string
         DestroyedBy:
           description: With `acl:read`, the client that destroyed the session, and its token.
@@ -2952,6 +2959,7 @@ components:
           type: array
           items:
             type: object
+            additionalProperties: false
             properties:
               Key: {type: string}
               Session:
@@ -3024,8 +3032,8 @@ components:
         Hash: {$ref: "#/components/schemas/ServerAssigned"}
         CreateIndex: {$ref: "#/components/schemas/ServerAssigned"}
         ModifyIndex: {$ref: "#/components/schemas/ServerAssigned"}
-        Namespace: {$ref: "#/components/schemas/Ignored"}
-        Partition: {$ref: "#/components/schemas/Ignored"}
+        Namespace: {$ref: "#/components/schemas/DefaultTenancy"}
+        Partition: {$ref: "#/components/schemas/DefaultTenancy"}
     AclRole:
       type: object
       required: [Name]
@@ -3043,8 +3051,8 @@ components:
         Hash: {$ref: "#/components/schemas/ServerAssigned"}
         CreateIndex: {$ref: "#/components/schemas/ServerAssigned"}
         ModifyIndex: {$ref: "#/components/schemas/ServerAssigned"}
-        Namespace: {$ref: "#/components/schemas/Ignored"}
-        Partition: {$ref: "#/components/schemas/Ignored"}
+        Namespace: {$ref: "#/components/schemas/DefaultTenancy"}
+        Partition: {$ref: "#/components/schemas/DefaultTenancy"}
     AclBindingRule:
       type: object
       required: [BindType, BindName]
@@ -3065,8 +3073,8 @@ components:
         BindVars: {$ref: "#/components/schemas/AclTemplateVariables"}
         CreateIndex: {$ref: "#/components/schemas/ServerAssigned"}
         ModifyIndex: {$ref: "#/components/schemas/ServerAssigned"}
-        Namespace: {$ref: "#/components/schemas/Ignored"}
-        Partition: {$ref: "#/components/schemas/Ignored"}
+        Namespace: {$ref: "#/components/schemas/DefaultTenancy"}
+        Partition: {$ref: "#/components/schemas/DefaultTenancy"}
     AclToken:
       type: object
       additionalProperties: false
@@ -3100,12 +3108,14 @@ components:
         Hash: {$ref: "#/components/schemas/ServerAssigned"}
         CreateIndex: {$ref: "#/components/schemas/ServerAssigned"}
         ModifyIndex: {$ref: "#/components/schemas/ServerAssigned"}
-        Namespace: {$ref: "#/components/schemas/Ignored"}
-        Partition: {$ref: "#/components/schemas/Ignored"}
+        Namespace: {$ref: "#/components/schemas/DefaultTenancy"}
+        Partition: {$ref: "#/components/schemas/DefaultTenancy"}
         AuthMethodNamespace: {$ref: "#/components/schemas/Ignored"}
         ACLAuthMethodNamespace: {$ref: "#/components/schemas/Ignored"}
         Name: {$ref: "#/components/schemas/Ignored"}
-        Rules: {$ref: "#/components/schemas/Ignored"}
+        Rules:
+          description: The rules of a legacy token. Any text other than the empty one gets 500.
+          type: [string, "null"]
         Type: {$ref: "#/components/schemas/Ignored"}
         Legacy: {$ref: "#/components/schemas/Ignored"}
     PreparedQuery:

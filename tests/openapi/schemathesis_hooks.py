@@ -23,7 +23,8 @@ EXPECTED_500 = {
     "/v1/operator/adopt": r"(Invalid )?Session TTL |apply failed: ",
     "/v1/snapshot": r"failed to decompress snapshot: ",
     "/v1/acl/": r"failed acl .* lookup: |[Ii]nvalid (Policy|Role|Binding Rule|Token): |cannot find |No such ACL "
-    r"|Failed to parse ACL rules|(the )?AuthMethod field |Token Expiration |ExpirationTime |Changing the ",
+    r"|Failed to parse ACL rules|(the )?AuthMethod field |Token Expiration |ExpirationTime |Changing the "
+    r"|Rules cannot be specified ",
     "/v1/query/": r"Invalid prepared query: |Prepared Query lookup failed: |Cannot modify non-existent |raft apply failed: ",
     "/mod/v2/": r"failed to acquire lock\n",
 }
@@ -58,6 +59,7 @@ def before_call(context, case, kwargs):
     if case.operation.label == "GET /v1/snapshot":
         query.pop("log", None)
         query.pop("from", None)
+        query.pop("cluster", None)
     if case.operation.label in WAITS_FOR_LOCK:
         case.query = {**query, "timeout": 0}
         if isinstance(case.body, dict):
