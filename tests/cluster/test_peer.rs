@@ -213,6 +213,7 @@ impl TestPeer {
         let proposal = AgentProposal {
             token: token.to_owned(),
             entry: command.to_entry_bytes().into(),
+            ..AgentProposal::default()
         };
         self.call(AGENT_PROPOSE, proposal.encode_to_vec())
     }

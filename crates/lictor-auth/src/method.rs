@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lictor_filter::Field;
+use lictor_node::RequestWrite;
 use lictor_proto::go_json::Object;
 use lictor_proto::v1::{AclAuthMethodRow, AclBindingRuleRow, AclTokenRow};
 use lictor_state::State;
 use serde_json::json;
-use uuid::Uuid;
 
 use self::error::{BindingRuleError, ConfigError, LoginError};
 use self::identity::{Identity, Variables};
@@ -161,8 +161,8 @@ impl Authenticator {
         }
         let now = now_ns();
         Ok(AclTokenRow {
-            accessor: Bytes::copy_from_slice(Uuid::new_v4().as_bytes()),
-            secret: Uuid::new_v4().to_string(),
+            accessor: Bytes::copy_from_slice(RequestWrite::generate_id("id").as_bytes()),
+            secret: RequestWrite::generate_id("secret").to_string(),
             description,
             local: row.token_locality != "global",
             created_ns: now,

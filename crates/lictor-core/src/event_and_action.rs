@@ -20,9 +20,9 @@ pub enum Event {
     /// An input that is passed unchanged to Raft, such as a peer message, a completed fsync or an applied
     /// index.
     Raft(Input),
-    /// A client command to append to the Raft log. Its caller receives exactly one result: from the apply
-    /// stage, or through [`Action::CompleteProposal`].
-    Propose(Proposal),
+    /// A client command to append to the Raft log, which the leader of this term has checked. It is rejected in any other
+    /// term. Its caller receives exactly one result: from the apply stage, or through [`Action::CompleteProposal`].
+    Propose(Term, Proposal),
     /// A command that the leader derived from its state in the given term. It is rejected in any other term.
     ProposeInTerm(Term, Proposal),
     /// A request to join or to leave the cluster. Its caller receives the result in the same way as for
@@ -163,9 +163,13 @@ pub enum ProposeError {
     /// The proposal queue is full. Nothing was proposed.
     #[error("too many proposals in flight")]
     Overloaded,
-    /// The entry may or may not be committed. The server never retries it on the caller's behalf.
+    /// The entry may or may not be committed, and repeating the write has not settled that.
     #[error("outcome unknown: leadership changed")]
     OutcomeUnknown,
+    /// The leader cannot tell whether an earlier attempt was applied, and has proposed nothing. The sender turns this
+    /// into another attempt or into [`Self::OutcomeUnknown`].
+    #[error("the leader does not remember whether this write was applied")]
+    Unverifiable,
     /// The disk is full or failing, or the state would exceed its quota. Nothing was proposed.
     #[error("{0}")]
     Storage(String),

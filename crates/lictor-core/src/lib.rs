@@ -25,19 +25,23 @@ mod apply_horizon;
 mod disk_space;
 mod event_and_action;
 mod expiry_timers;
+mod follower_lag;
 mod membership;
 mod proposal_batcher;
 mod proposal_window;
 mod read_index;
 mod read_watermark;
+mod recent_writes;
 mod server;
 mod snapshot_pins;
 mod storage;
+mod write_attempts;
 
 pub use acl::{AclCheck, AclCheckInputs, AclConfig, DueAclCommand};
 pub use disk_space::DiskUsage;
 pub use event_and_action::{Action, Event, HealthCallback, LeadershipEpoch, ProposeError, Role, StepContext};
 pub use expiry_timers::Timers;
+pub use follower_lag::FollowerLag;
 pub use membership::agent_heartbeats::{AGENT_ALIVE_WITHIN, AgentHeartbeats, UNREGISTERED_AGENTS_MAX};
 pub use membership::autopilot::{
     AutopilotConfig, MemberRequest, deregister_command, describe_promotion_blocker, leave_command,
@@ -56,5 +60,7 @@ pub use membership::survey::Survey;
 pub use membership::{ALIVE_WITHIN, FAILURE_TIMEOUT_MIN};
 pub use read_index::ReadPolicy;
 pub use read_watermark::{ReadWatermark, WatermarkStore, Watermarks};
+pub use recent_writes::{Admission, RecentWrites, RememberedResult};
 pub use server::Server;
 pub use storage::{BootstrapStore, CheckpointError, CheckpointStore, Volume, WriteSet};
+pub use write_attempts::{Attempt, AttemptEnd, Verdict, WriteAttempts, WriteStatus};

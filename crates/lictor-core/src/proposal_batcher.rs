@@ -16,8 +16,15 @@ const BATCH_MIN_INFLIGHT: usize = 16;
 /// example on a high-latency network, several batches are in flight at once.
 const BATCH_LINGER: Duration = Duration::from_millis(1);
 
-/// A proposal and, if set, the only term in which it may be proposed.
-pub(crate) type QueuedProposal = (Option<Term>, Proposal);
+/// The only term in which a proposal may be appended, its origin, and the proposal.
+pub(crate) type QueuedProposal = (Term, Origin, Proposal);
+
+/// The source of a proposal. The leader's own proposals do not wait for the disk behind those of clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Client,
+    Leader,
+}
 
 /// Buffers proposals until they are due to be passed to Raft as one batch.
 #[derive(Debug, Default)]
@@ -69,7 +76,7 @@ mod tests {
             id: ProposalId(id),
             data: vec![1],
         };
-        (None, proposal)
+        (Term(1), Origin::Client, proposal)
     }
 
     const BUSY: InflightStatus = InflightStatus {

@@ -20,7 +20,7 @@ use prost::Message as _;
 use crate::acl::AclTasks;
 use crate::apply_horizon::ApplyHorizon;
 use crate::membership::autopilot::{Autopilot, AutopilotPlan, Requests};
-use crate::proposal_batcher::{InflightStatus, ProposalBatcher};
+use crate::proposal_batcher::{InflightStatus, Origin, ProposalBatcher};
 use crate::proposal_window::ProposalWindow;
 use crate::read_index::ReadIndexQueue;
 use crate::snapshot_pins::SnapshotPins;
@@ -285,11 +285,15 @@ impl<R: LogReader> Server<R> {
     fn handle_event(&mut self, event: Event) {
         match event {
             Event::Raft(input) => self.step_raft(input),
-            Event::Propose(proposal) | Event::ProposeInTerm(_, proposal) if self.role == Role::Stopping => {
+            Event::Propose(_, proposal) | Event::ProposeInTerm(_, proposal)
+                if self.role == Role::Stopping =>
+            {
                 self.reject(proposal.id, ProposeError::Stopping);
             }
-            Event::Propose(proposal) => self.batcher.push((None, proposal), self.now),
-            Event::ProposeInTerm(term, proposal) => self.batcher.push((Some(term), proposal), self.now),
+            Event::Propose(term, proposal) => self.batcher.push((term, Origin::Client, proposal), self.now),
+            Event::ProposeInTerm(term, proposal) => {
+                self.batcher.push((term, Origin::Leader, proposal), self.now);
+            }
             Event::ChangeMembers(id, request) => self.queue_member_request(id, *request),
             Event::Read(policy) => self.read_index.request(policy),
             Event::MembershipChanged(membership) => self.membership = membership,
@@ -645,11 +649,11 @@ impl<R: LogReader> Server<R> {
         };
         let batch = self.batcher.take_due(inflight, self.now);
         let (mut clients, mut internal) = (Vec::with_capacity(batch.len()), Vec::new());
-        for (term, proposal) in batch {
-            match term {
-                None => clients.push(proposal),
-                Some(term) if term == status.term => internal.push(proposal),
-                Some(_) => self.reject(proposal.id, ProposeError::NoLeader),
+        for (term, origin, proposal) in batch {
+            match origin {
+                _ if term != status.term => self.reject(proposal.id, ProposeError::NoLeader),
+                Origin::Client => clients.push(proposal),
+                Origin::Leader => internal.push(proposal),
             }
         }
         self.submit(internal, Input::ProposeInternal);

@@ -105,6 +105,7 @@ pub(crate) async fn serve_tunnel<S: Service>(
     let Tunnel {
         agent,
         may_exchange_keys,
+        peer,
         mut stream,
         open,
     } = tunnel;
@@ -123,6 +124,7 @@ pub(crate) async fn serve_tunnel<S: Service>(
     let caller = Caller::Agent {
         node: agent,
         may_exchange_keys,
+        peer,
     };
     h2(stream, server, stage, caller, http2).await;
     drop(open);

@@ -50,6 +50,8 @@ pub enum Caller {
         node: Arc<str>,
         /// Whether the agent may learn or change the cluster keys.
         may_exchange_keys: bool,
+        /// The kind of process that has sent the request. A server that lags forwards requests like a client agent.
+        peer: lictor_node::TunnelPeer,
     },
 }
 
@@ -57,6 +59,14 @@ impl Caller {
     /// Returns whether a client agent has forwarded the request.
     pub fn is_agent(&self) -> bool {
         matches!(self, Self::Agent { .. })
+    }
+
+    /// Returns the kind of process that has forwarded the request, if any.
+    pub fn peer(&self) -> Option<lictor_node::TunnelPeer> {
+        match self {
+            Self::Agent { peer, .. } => Some(*peer),
+            Self::Tcp(_) | Self::Unix => None,
+        }
     }
 
     /// Returns the node name of the client agent that forwarded the request, if any.

@@ -2,9 +2,11 @@
 
 mod admission;
 mod audit;
+mod diversion;
 mod forwarding;
 mod last_results;
 mod list_bases;
+mod repeated_writes;
 pub(crate) mod request_defaults;
 pub(crate) mod request_dispatch;
 mod request_log;
@@ -20,6 +22,7 @@ use lictor_node::Node;
 use lictor_state::Dirty;
 use lictor_telemetry::MetricsEncoder;
 
+use self::diversion::Diverter;
 use self::forwarding::Upstream;
 use crate::request::api_options::Options;
 use crate::request::api_state::ApiState;
@@ -45,6 +48,8 @@ pub(crate) struct Server {
     pub(crate) api: Arc<ApiState>,
     /// Forwards requests to the upstream server. Set only on a client agent.
     upstream: Option<Arc<Upstream>>,
+    /// Forwards requests to the leader while this server lags. Not used on a client agent.
+    diverter: Arc<Diverter>,
 }
 
 /// A running HTTP server. Dropping it closes all sockets immediately; use [`Handle::shutdown`] for a graceful
@@ -77,13 +82,17 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         limits,
         route_table::labels(),
     )?);
-    let upstream = api.node.is_client().then(|| {
+    let (upstream, diverter) = {
         let _runtime = workers.enter();
-        Upstream::new(&api, &node)
-    });
+        (
+            api.node.is_client().then(|| Upstream::new(&api, &node)),
+            Diverter::new(&api, &node),
+        )
+    };
     let server = Arc::new(Server {
         api: Arc::clone(&api),
         upstream: upstream.map(Arc::new),
+        diverter,
     });
     let (limits, connections) = (api.limits.for_transport(), Arc::clone(&api.connections));
     let transport = Transport::new(
@@ -164,6 +173,7 @@ impl Handle {
         api.stop();
         self.transport.drain();
         api.node.watches().wake(&[Dirty::All]);
+        self.server.diverter.proxy.stop();
         if let Some(upstream) = &self.server.upstream {
             upstream.proxy.stop();
         }

@@ -4,6 +4,7 @@
 //! `enrollment` and `certificate_issuer` are the two ends of `auto_encrypt`.
 
 pub(crate) mod certificate_issuer;
+pub(crate) mod destination;
 pub(crate) mod dns_lookup;
 pub(crate) mod enrollment;
 mod event_deduplicator;

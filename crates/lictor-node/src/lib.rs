@@ -53,14 +53,17 @@ mod value_repair;
 mod write;
 
 pub use busy_poll::BusyPoll;
+pub use client_agent::destination::Destination;
 pub use client_agent::enrollment::EnrollmentOptions;
 pub use client_agent::server_connection::UpstreamError;
-pub use client_agent::server_side::{AgentAuthorizer, AgentDenied, DnsLookupHandler, NodeAuthorizer, Tunnel};
+pub use client_agent::server_side::{
+    AgentAuthorizer, AgentDenied, DnsLookupHandler, NodeAuthorizer, Tunnel, TunnelPeer,
+};
 pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus};
 pub use lictor_core::{
-    AclCheckInputs, AclConfig, AutopilotConfig, BootstrapStore, CheckpointError, CheckpointStore,
-    ClusterHealth, ClusterMembership, DiskUsage, JoinSettings, ProposeError, ReadWatermark, Volume, WriteSet,
-    describe_promotion_blocker,
+    AclCheckInputs, AclConfig, AttemptEnd, AutopilotConfig, BootstrapStore, CheckpointError, CheckpointStore,
+    ClusterHealth, ClusterMembership, DiskUsage, JoinSettings, ProposeError, ReadWatermark, Verdict, Volume,
+    WriteSet, WriteStatus, describe_promotion_blocker,
 };
 pub use lictor_peer::{ConnectionBudget, ConnectionClass, ConnectionSlot};
 pub use lictor_raft::DiskStatus;
@@ -79,6 +82,7 @@ pub use node_identity::Identity;
 pub use peer_handler::PeerHandler;
 pub use pipeline::mem_checkpoint::MemCheckpoint;
 pub use pipeline::{InitialState, StartError};
+pub use published_state::lag::LagSignal;
 pub use published_state::rebuild_request::RebuildReason;
 pub use published_state::{RPC_HOLD_TIMEOUT, Status, hold_timeout, with_hold_timeout};
 pub use read::{Consistency, ReadError, ReadMeta};
@@ -94,3 +98,4 @@ pub use state_hash_check::ConsistencyReport;
 pub use transport::peer_transport::PeerTransport;
 pub use value_repair::scrub::ScrubSettings;
 pub use write::Precondition;
+pub use write::identity::{OutgoingWrite, RequestWrite, WriteIdentity};

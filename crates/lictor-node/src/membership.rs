@@ -21,7 +21,7 @@ use lictor_core::{
     former_servers, leave_command, updated_member,
 };
 use lictor_proto::RaftId;
-use lictor_proto::v1::{Join, JoinReply, ProbeReply, Removal, RemovalKind, ServerRow};
+use lictor_proto::v1::{Join, JoinReply, ProbeReply, ProbeRequest, Removal, RemovalKind, ServerRow};
 use lictor_state::{Outcome, State};
 use prost::Message as _;
 use tokio::sync::oneshot;
@@ -31,7 +31,7 @@ use crate::membership::discovery::Discovery;
 use crate::published_state::Replica;
 use crate::transport::leader_forwarding::RetryPolicy;
 use crate::transport::{Transport, rpc_kind};
-use crate::write::pending_proposals::{ProposalClass, ResultDetail};
+use crate::write::pending_proposals::ProposalClass;
 use crate::write::{Precondition, Proposer};
 
 /// Timeout for a probe. It covers the slowest supported link, and is shorter than the pause that autopilot takes for a
@@ -81,7 +81,7 @@ impl Members {
         let event = |id| Event::ChangeMembers(id, Box::new(request));
         match self
             .proposer
-            .submit(ProposalClass::Internal, 0, ResultDetail::Plain, event)
+            .submit(ProposalClass::Internal, 0, None, event)
             .await
         {
             Err(ProposeError::ChangePending) => Err(ProposeError::NoLeader),
@@ -260,15 +260,25 @@ impl Members {
     /// Probes the members that may be running. The others would only delay the result.
     async fn survey(&self, membership: &ClusterMembership) -> Survey {
         let commit = self.replica.raft_status.commit_index();
+        let raft_status = &self.replica.raft_status;
+        let term = raft_status
+            .serving_term()
+            .filter(|_| membership.cluster_version() >= 2);
+        let probe = term.map(|term| ProbeRequest {
+            term: term.0,
+            applied: raft_status.applied_index().0,
+        });
+        let probe = &Bytes::from(probe.unwrap_or_default().encode_to_vec());
         let members = membership.servers().map(|server| RaftId(server.raft_id));
         let probes = members
             .filter(|id| self.transport.link_to(*id).is_alive())
             .map(|id| async move {
-                let response =
-                    self.transport
-                        .link
-                        .get()?
-                        .call(id, rpc_kind::PROBE, Bytes::new(), now() + PROBE_TIMEOUT);
+                let response = self.transport.link.get()?.call(
+                    id,
+                    rpc_kind::PROBE,
+                    probe.clone(),
+                    now() + PROBE_TIMEOUT,
+                );
                 let body = response.await.ok().filter(|body| !body.is_empty())?;
                 Some((id, ProbeReply::decode(body).ok()?))
             });

@@ -64,6 +64,7 @@ pub(crate) struct Metrics {
     pub(crate) sessions_ended: Counter,
     pub(crate) sessions_expired: Counter,
     pub(crate) sessions_renewed: Counter,
+    pub(crate) writes_repeated: Counter,
     pub(crate) checkpoint_flush: DurationHistogram,
     pub(crate) checkpoint_install: DurationHistogram,
     pub(crate) checkpoint_rows: Counter,
@@ -197,6 +198,7 @@ impl Metrics {
             sessions_ended: Counter::new(),
             sessions_expired: Counter::new(),
             sessions_renewed: Counter::new(),
+            writes_repeated: Counter::new(),
             checkpoint_flush: DurationHistogram::default(),
             checkpoint_install: DurationHistogram::default(),
             checkpoint_rows: Counter::new(),
@@ -439,6 +441,11 @@ impl Metrics {
             "lictor.sessions.renewed_total",
             "Total number of session renewals that this server granted as leader.",
             self.sessions_renewed.get(),
+        );
+        encoder.counter(
+            "lictor.writes.repeated_total",
+            "Total number of times that this server sent a write to the leader again, because its outcome was in doubt.",
+            self.writes_repeated.get(),
         );
     }
 

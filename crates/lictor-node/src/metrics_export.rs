@@ -1,6 +1,6 @@
 //! Collects the metrics of all subsystems and pipeline stages for a scrape.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lictor_core::{ClusterHealth, ClusterMembership};
@@ -46,6 +46,7 @@ pub(crate) fn queues(subsystems: &Subsystems, stages: Option<&StageBacklogs>) ->
     let budget = |name, class| connections(name, replica.connections.usage(class));
     let handshakes = subsystems.transport.peers().map(Peers::pending_handshakes);
     let unregistered = subsystems.agents.heartbeats.unregistered();
+    let backlog = |items: Option<&AtomicUsize>| items.map_or(0, |items| items.load(Ordering::Relaxed));
     let queues = [
         budget("heartbeat_connections", ConnectionClass::Heartbeat),
         budget("tunnel_connections", ConnectionClass::FirstTunnel),
@@ -68,15 +69,10 @@ pub(crate) fn queues(subsystems: &Subsystems, stages: Option<&StageBacklogs>) ->
             limit: Some(INBOX_MAX),
             rejected: Some(replica.metrics.inbox_dropped.get()),
         },
-        unbounded(
-            "log",
-            stages.map_or(0, |stages| stages.log.load(Ordering::Relaxed)),
-        ),
-        unbounded(
-            "apply",
-            stages.map_or(0, |stages| stages.apply.load(Ordering::Relaxed)),
-        ),
+        unbounded("log", backlog(stages.map(|stages| &*stages.log))),
+        unbounded("apply", backlog(stages.map(|stages| &*stages.apply))),
         subsystems.restorer.staging.upload_stats(),
+        unbounded("remembered_writes_bytes", proposer.recent.lock().len_bytes()),
         unbounded("reads", reads.waiters.queued()),
         QueueStats {
             name: "checkpoint_bytes",

@@ -58,11 +58,19 @@ impl PeerHandler {
     }
 
     /// Dispatches a greeting, a probe, or a join, leave or operator RPC.
-    fn on_membership_rpc(subsystems: Arc<Subsystems>, kind: u16, body: Bytes) -> BoxFuture<'static, Bytes> {
+    fn on_membership_rpc(
+        subsystems: Arc<Subsystems>,
+        from: &RemotePeer,
+        kind: u16,
+        body: Bytes,
+    ) -> BoxFuture<'static, Bytes> {
         let discovery = &subsystems.members.discovery;
         match kind {
             rpc_kind::HELLO => respond(body, |hello| ready(discovery.handle_hello(&hello))),
-            rpc_kind::PROBE => Box::pin(ready(discovery.probe_reply().encode_to_vec().into())),
+            rpc_kind::PROBE => respond(body, |probe| {
+                subsystems.replica.record_probe(from.identity.raft_id, probe);
+                ready(discovery.probe_reply().encode_to_vec().into())
+            }),
             rpc_kind::JOIN => respond(body, |join| async move {
                 leader_reply::encode(subsystems.members.handle_join(join).await)
             }),
@@ -237,6 +245,9 @@ impl Handler for PeerHandler {
                     .handle_forwarded(body, ResultDetail::Explained)
                     .await
             }),
+            rpc_kind::PROPOSE_ONCE => respond(body, |request| async move {
+                subsystems.proposer.handle_identified(request).await
+            }),
             rpc_kind::RENEW_SESSION => respond(body, |request| async move {
                 leader_reply::encode(subsystems.sessions.handle_forwarded_renewal(request).await)
             }),
@@ -275,7 +286,7 @@ impl Handler for PeerHandler {
                 empty_response()
             }
             rpc_kind::HELLO | rpc_kind::PROBE | rpc_kind::JOIN | rpc_kind::LEAVE | rpc_kind::OPERATOR => {
-                Self::on_membership_rpc(subsystems, kind, body)
+                Self::on_membership_rpc(subsystems, from, kind, body)
             }
             _ => Self::on_client_agent_rpc(subsystems, from, kind, body),
         }

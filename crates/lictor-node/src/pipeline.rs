@@ -141,6 +141,7 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
         replica.timers.restart(&state, || replica.clock.now());
         replica.view.store(Arc::new(state.clone()));
         replica.raft_status.set_applied(index);
+        subsystems.proposer.recent.lock().skip_to(index);
         let checkpoint_inbox = Arc::new(Mailbox::new(BACKLOG_BYTES));
         // Pushing cannot fail, because the mailbox is new.
         let _ = checkpoint_inbox.push(CheckpointWork::MoveLoadedValues(Box::new(state.clone())));

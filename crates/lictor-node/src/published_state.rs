@@ -2,6 +2,7 @@
 //! other threads reach the pipeline. Every subsystem builds on it.
 
 pub(crate) mod disk_monitor;
+pub(crate) mod lag;
 pub(crate) mod raft_status;
 pub(crate) mod rebuild_request;
 pub(crate) mod value_loading;
@@ -25,6 +26,7 @@ use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
 use crate::node_identity::Identity;
 use crate::published_state::disk_monitor::DiskMonitor;
+use crate::published_state::lag::Lag;
 use crate::published_state::raft_status::RaftStatus;
 use crate::published_state::rebuild_request::RebuildRequest;
 
@@ -88,6 +90,7 @@ pub(crate) struct Replica {
     /// Membership as of the last applied membership change.
     pub(crate) membership: ArcSwap<ClusterMembership>,
     pub(crate) raft_status: RaftStatus,
+    pub(crate) lag: Lag,
     pub(crate) disk: DiskMonitor,
     pub(crate) rebuild: RebuildRequest,
     /// Holds the large values. Set when the pipeline starts, unless they stay in memory.
@@ -153,6 +156,7 @@ impl Replica {
             view: ArcSwap::default(),
             membership: ArcSwap::default(),
             raft_status: RaftStatus::new(),
+            lag: Lag::default(),
             disk: DiskMonitor::default(),
             rebuild: RebuildRequest::default(),
             value_store: OnceLock::new(),

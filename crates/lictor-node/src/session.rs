@@ -23,6 +23,7 @@ use prost::Message as _;
 
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::read::{Consistency, Reads};
+use crate::transport::leader_forwarding::RetryPolicy;
 use crate::transport::{Transport, rpc_kind};
 
 /// Checks that the ACL token with the given secret exists, and may renew the session if there is one. The error
@@ -174,7 +175,13 @@ impl Sessions {
         let body = request.encode_to_vec().into();
         let response = self
             .transport
-            .call_leader(leader, rpc_kind::RENEW_SESSION, body, deadline)
+            .call_leader(
+                leader,
+                rpc_kind::RENEW_SESSION,
+                body,
+                RetryPolicy::Idempotent,
+                deadline,
+            )
             .await;
         match response {
             Ok(RenewReply { session }) => Ok(session.map(Arc::new)),

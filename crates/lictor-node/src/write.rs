@@ -1,22 +1,27 @@
 //! Proposes commands: checks them on the leader, submits them to the Raft thread and waits for their results.
 //! A follower forwards them to the leader.
 
+pub(crate) mod deduplication;
 pub(crate) mod forward;
+pub(crate) mod identity;
 pub(crate) mod pending_proposals;
+pub(crate) mod repetition;
 pub(crate) mod session_ttl;
 pub(crate) mod state_quota;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use lictor_core::{Event, ProposeError};
 use lictor_proto::limits::{CLEANUP_ROW_BYTES, CLEANUP_ROWS_MAX, SESSION_TTL_MIN};
-use lictor_proto::v1::{KvLock, SessionCreate, SessionTtlMinSet};
-use lictor_proto::{Command, RaftId, SessionId, Term};
+use lictor_proto::v1::{Entry, KvLock, SessionCreate, SessionTtlMinSet};
+use lictor_proto::{Command, SessionId, Term, WriteId};
 use lictor_raft::{Proposal, ProposalId};
 use lictor_state::{KvWriteDetails, Outcome, RefusalReason};
 use lictor_telemetry::request_trace;
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::clock::now;
@@ -24,7 +29,10 @@ use crate::published_state::Replica;
 use crate::read::{Consistency, Reads};
 use crate::transport::Transport;
 use crate::value_repair::ValueRepairer;
+use crate::write::deduplication::{Claim, Deduplicator, IdentifiedAttempt};
+use crate::write::identity::RequestWrite;
 use crate::write::pending_proposals::{PendingProposals, ProposalClass, ProposalResult, ResultDetail};
+use crate::write::repetition::Write;
 use crate::write::state_quota::StateQuota;
 
 /// A condition on this server's state that the caller has checked, such as the permission for a write. It is
@@ -42,6 +50,7 @@ pub(crate) struct Proposer {
     pub(crate) values: Arc<ValueRepairer>,
     reads: Arc<Reads>,
     pub(crate) pending: PendingProposals,
+    pub(crate) recent: Deduplicator,
     pub(crate) quota: StateQuota,
     /// Locally configured minimum session TTL. The effective value is the leader's, which is replicated in
     /// the state.
@@ -65,6 +74,7 @@ impl Proposer {
             values: Arc::clone(values),
             reads: Arc::clone(reads),
             pending: PendingProposals::new(),
+            recent: Deduplicator::default(),
             quota: StateQuota::default(),
             session_ttl_min: Mutex::new(SESSION_TTL_MIN),
             work_permits: Semaphore::new(CLEANUP_ROWS_MAX),
@@ -86,17 +96,41 @@ impl Proposer {
         command: Command,
         detail: ResultDetail,
     ) -> Result<Outcome, ProposeError> {
-        let raft_status = &self.replica.raft_status;
-        if raft_status.is_serving() && raft_status.is_sole_voter() {
-            return self.propose_local(command, detail).await;
+        let (request, raft_status) = (RequestWrite::take(), &self.replica.raft_status);
+        if request.is_none() && raft_status.is_serving() && raft_status.is_sole_voter() {
+            return self.propose_local(Some(command), detail, None).await;
         }
-
-        let (command, since) = (&command, now());
-        let attempt = |leader, deadline| async move {
-            self.recheck(precondition, since).await?;
-            self.propose_at(leader, command, detail, deadline).await
+        let own_attempts = Mutex::default();
+        let write = Write {
+            id: request
+                .as_ref()
+                .map_or_else(|| WriteId(rand::random()), |request| request.id()),
+            attempts: request
+                .as_ref()
+                .map_or(&own_attempts, |request| request.attempts()),
+            command: Some(&command),
+            detail,
+            precondition,
+            is_cancelled: &|| false,
+            awaits_local_apply: request.as_ref().is_some_and(|request| request.can_divert()),
         };
-        self.transport.retry_on_leader(attempt).await
+        self.send(write).await
+    }
+
+    /// Returns the outcome of an earlier attempt of the current request, if it has not proposed a command itself and the
+    /// leader remembers one.
+    pub(crate) async fn remembered_outcome(&self) -> Option<Outcome> {
+        let request = RequestWrite::take()?;
+        let write = Write {
+            id: request.id(),
+            attempts: request.attempts(),
+            command: None,
+            detail: ResultDetail::Plain,
+            precondition: None,
+            is_cancelled: &|| false,
+            awaits_local_apply: false,
+        };
+        self.send(write).await.ok()
     }
 
     /// Checks a precondition again if the write has been waiting since it was last checked at `since`. Catches
@@ -126,70 +160,79 @@ impl Proposer {
         Err(ProposeError::Refused(text.to_owned()))
     }
 
-    /// Proposes a command on `leader`, or on this server if `None`, as passed by [`Transport::retry_on_leader`].
-    pub(crate) async fn propose_at(
-        &self,
-        leader: Option<RaftId>,
-        command: &Command,
-        detail: ResultDetail,
-        deadline: Instant,
-    ) -> Result<Outcome, ProposeError> {
-        let Some(leader) = leader else {
-            return self.propose_local(command.clone(), detail).await;
-        };
-        self.replica
-            .check_cluster_version(command.min_cluster_version())?;
-        let entry = command.clone().to_entry_bytes();
-        if !Command::fits_in_entry(entry.len()) {
-            return Err(ProposeError::TooLarge(entry.len()));
-        }
-        self.forward(leader, entry.into(), detail, deadline).await
-    }
-
-    /// Proposes a command if this server is the leader. Never forwards.
+    /// Proposes a command if this server is the leader, unless another attempt of its write has been applied. Never
+    /// forwards. Without a command, only returns the result of such an attempt.
     pub(crate) async fn propose_local(
         &self,
-        mut command: Command,
+        command: Option<Command>,
         detail: ResultDetail,
-    ) -> Result<Outcome, ProposeError> {
-        if !self.replica.raft_status.is_serving() {
-            return Err(ProposeError::NoLeader);
-        }
-        self.replica
-            .check_cluster_version(command.min_cluster_version())?;
-        if let Command::KvLock(lock) = &command
-            && self.reads.can_serve_lease_read()
-            && self.is_held_by_another(lock)
-        {
-            return Ok(match detail {
-                ResultDetail::Plain => Outcome::Bool(false),
-                ResultDetail::Explained => Outcome::Explained(KvWriteDetails::refused(
-                    self.replica.view().refusal_reason(&command),
-                )),
-            });
-        }
-        if let Command::SessionCreate(SessionCreate { session: Some(row) }) = &command {
-            self.replicate_session_ttl_min().await?;
-            session_ttl::check(row, self.replica.view().session_ttl_min())?;
-        }
-        self.check_disk(&command)?;
-        if matches!(
-            command,
-            Command::KvLock(_) | Command::KvLockEnqueue(_) | Command::Txn(_)
-        ) && let Some(rejection) = self.check_lock_delays(&mut command, detail)
-        {
-            return rejection;
+        attempt: Option<IdentifiedAttempt>,
+    ) -> ProposalResult {
+        let raft_status = &self.replica.raft_status;
+        let term = raft_status.serving_term().ok_or(ProposeError::NoLeader)?;
+        let claim = attempt.map(|attempt| self.recent.claim(attempt, raft_status.commit_index()));
+        let claim = match claim.transpose() {
+            Ok(claim) => claim,
+            Err((index, result)) => {
+                request_trace::record_write(index.0);
+                return result;
+            }
+        };
+        let mut command = command.ok_or(ProposeError::Unverifiable)?;
+        // Only the log may refuse a repeat. After a `false` without an entry, a delayed attempt could still take the lock.
+        let is_repeat = attempt.is_some_and(|attempt| attempt.is_repeat);
+        if let Some(result) = self.precheck(&mut command, detail, is_repeat).await? {
+            return Ok(result);
         }
         let _work = self.reserve_work(&command).await?;
         let _reservation = self.quota.admit(&self.replica.view(), &command)?;
-        let data = command.to_entry_bytes();
+
+        let data = to_entry(command, detail, attempt).encode_to_vec();
         if !Command::fits_in_entry(data.len()) {
             return Err(ProposeError::TooLarge(data.len()));
         }
-        self.submit(ProposalClass::Client, data.len(), detail, |id| {
-            Event::Propose(Proposal { id, data })
+        self.submit(ProposalClass::Client, data.len(), claim, |id| {
+            Event::Propose(term, Proposal { id, data })
         })
         .await
+    }
+
+    /// Makes the leader's checks of a command. Returns its outcome if it is certain to fail, and needs no log entry.
+    async fn precheck(
+        &self,
+        command: &mut Command,
+        detail: ResultDetail,
+        is_repeat: bool,
+    ) -> Result<Option<Outcome>, ProposeError> {
+        self.replica
+            .check_cluster_version(command.min_cluster_version())?;
+        if let Command::KvLock(lock) = &*command
+            && !is_repeat
+            && self.reads.can_serve_lease_read()
+            && self.is_held_by_another(lock)
+        {
+            return Ok(Some(match detail {
+                ResultDetail::Plain => Outcome::Bool(false),
+                ResultDetail::Explained => Outcome::Explained(KvWriteDetails::refused(
+                    self.replica.view().refusal_reason(command),
+                )),
+            }));
+        }
+        if let Command::SessionCreate(SessionCreate { session: Some(row) }) = &*command {
+            self.replicate_session_ttl_min().await?;
+            session_ttl::check(row, self.replica.view().session_ttl_min())?;
+        }
+        self.check_disk(command)?;
+        if !matches!(
+            command,
+            Command::KvLock(_) | Command::KvLockEnqueue(_) | Command::Txn(_)
+        ) {
+            return Ok(None);
+        }
+        // A command that is rejected here stays unstamped, so that apply rejects it too.
+        self.check_lock_delays(command, detail)
+            .filter(|_| !is_repeat)
+            .transpose()
     }
 
     /// Waits until the work that `command` causes beyond its own size fits in the limit: the locks that it
@@ -265,7 +308,7 @@ impl Proposer {
     ) -> Result<Outcome, ProposeError> {
         self.replica.raft_status.check_disk()?;
         let data = command.to_entry_bytes();
-        self.submit(ProposalClass::Internal, data.len(), ResultDetail::Plain, |id| {
+        self.submit(ProposalClass::Internal, data.len(), None, |id| {
             Event::ProposeInTerm(term, Proposal { id, data })
         })
         .await
@@ -276,11 +319,11 @@ impl Proposer {
         &self,
         class: ProposalClass,
         bytes: usize,
-        detail: ResultDetail,
+        claim: Option<Claim>,
         event: impl FnOnce(ProposalId) -> Event,
     ) -> ProposalResult {
         let permit = self.pending.reserve(class, bytes).await?;
-        let (id, receiver) = self.pending.register(permit, detail);
+        let (id, receiver) = self.pending.register(permit, claim);
         if self.replica.inbox.push(event(id)).is_err() {
             self.pending.complete(id, Err(ProposeError::Stopping));
         }
@@ -299,5 +342,16 @@ impl Proposer {
         // An unknown session must produce an error instead of a plain failure, so leave that case to the
         // apply stage.
         holder.is_some_and(|holder| holder != lock.session) && session_exists()
+    }
+}
+
+/// Returns the log entry for one attempt of a write.
+fn to_entry(command: Command, detail: ResultDetail, attempt: Option<IdentifiedAttempt>) -> Entry {
+    Entry {
+        write_id: attempt
+            .map(|attempt| Bytes::copy_from_slice(&attempt.id.0))
+            .unwrap_or_default(),
+        is_explained: detail == ResultDetail::Explained,
+        ..command.into_entry()
     }
 }

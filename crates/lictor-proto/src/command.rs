@@ -5,14 +5,16 @@ use prost::Message;
 
 use crate::limits::ENTRY_MAX_BYTES;
 pub use crate::v1::entry::Command;
-use crate::v1::{Author, AutopilotRow, KvLockEnqueue, KvSetTtl, NodeRow, ServiceRow, ServiceTxnOp, txn_op};
+use crate::v1::{
+    Author, AutopilotRow, Entry, KvLockEnqueue, KvSetTtl, NodeRow, ServiceRow, ServiceTxnOp, txn_op,
+};
 
 /// The highest cluster version that this build supports.
 ///
 /// The members of a cluster agree on a version that all of them support, and never write a command that needs
 /// a higher one.
 ///
-/// Version 2 adds network coordinates, and the autopilot settings of Consul Enterprise.
+/// Version 2 adds network coordinates, the autopilot settings of Consul Enterprise, and writes that can be repeated.
 ///
 /// Every release supports version 1. Negative service ports require it, although no release has a lower version.
 /// The simulator runs servers that are limited to version 0, and so tests rolling upgrades with a real command.
@@ -49,14 +51,20 @@ pub enum DecodeError {
 impl Command {
     /// Encodes this command as the payload of a log entry.
     pub fn to_entry_bytes(self) -> Vec<u8> {
-        let entry = crate::v1::Entry {
+        self.into_entry().encode_to_vec()
+    }
+
+    /// Wraps this command in the message of a log entry, without a write ID.
+    pub fn into_entry(self) -> Entry {
+        Entry {
             kind: self.kind(),
             // A build that does not know a command may skip it only if the command does not change the state.
             skippable: matches!(self, Self::ComputeStateHash(_)),
             required_version: self.min_cluster_version(),
             command: Some(self),
-        };
-        entry.encode_to_vec()
+            write_id: Bytes::new(),
+            is_explained: false,
+        }
     }
 
     /// Decodes the payload of a log entry. Returns `None` for a command that this build does not support and
@@ -67,7 +75,15 @@ impl Command {
     /// Returns [`DecodeError::Malformed`] if `data` is not a valid entry, and [`DecodeError::Unknown`] if
     /// this build does not support the command and must not skip it.
     pub fn from_entry_bytes(data: Bytes) -> Result<Option<Self>, DecodeError> {
-        let entry = crate::v1::Entry::decode(data)?;
+        Self::from_entry(Entry::decode(data)?)
+    }
+
+    /// Returns the command of a decoded log entry, like [`Self::from_entry_bytes`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DecodeError::Unknown`] if this build does not support the command and must not skip it.
+    pub fn from_entry(entry: Entry) -> Result<Option<Self>, DecodeError> {
         let cluster_version = entry.required_version;
         match entry.command {
             // Even a known command may contain fields that this build does not support.
@@ -95,7 +111,17 @@ impl Command {
                 services.map(ServiceRow::min_cluster_version).max().unwrap_or(0)
             }
             Self::CoordinateSet(_) => 2,
+            _ if !self.earlier_request_ids().is_empty() => 2,
             _ => 0,
+        }
+    }
+
+    /// For a request to join a lock queue, returns the IDs of the earlier attempts that it supersedes.
+    pub fn earlier_request_ids(&self) -> &[Bytes] {
+        match self {
+            Self::KvLockEnqueue(enqueue) => &enqueue.earlier_request_ids,
+            Self::FairLockAcquire(acquire) => &acquire.earlier_request_ids,
+            _ => &[],
         }
     }
 
@@ -300,6 +326,8 @@ mod tests {
     fn unknown_kind_is_an_error_unless_skippable() {
         let unknown = |skippable| {
             Entry {
+                write_id: Bytes::new(),
+                is_explained: false,
                 kind: 9000,
                 skippable,
                 required_version: 9,

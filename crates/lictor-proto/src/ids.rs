@@ -124,6 +124,17 @@ impl fmt::Debug for SessionId {
     }
 }
 
+/// The identity of a write, which is the same in all attempts to get it into the Raft log. It cannot be guessed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct WriteId(pub [u8; 16]);
+
+impl WriteId {
+    /// Converts the form used in log entries. Returns `None` unless `bytes` is 16 bytes long.
+    pub fn from_slice(bytes: &[u8]) -> Option<Self> {
+        bytes.try_into().ok().map(Self)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::SessionId;

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use h2::client::{self, SendRequest};
 use h2::{Ping, PingPong};
 use lictor_http_transport::{TUNNEL_SPARE_STREAMS, TUNNEL_STREAMS_MAX};
-use lictor_node::Node;
+use lictor_node::Destination;
 use lictor_proto::RaftId;
 use parking_lot::Mutex;
 use tokio::runtime;
@@ -102,7 +102,7 @@ impl RequestClass {
 /// The connections to the upstream server, grouped by request class.
 #[derive(Debug)]
 pub(crate) struct ConnPool {
-    node: Node,
+    destination: Destination,
     metrics: Arc<ProxyMetrics>,
     /// The tokio runtime that drives the pooled connections. All HTTP worker threads share the connections,
     /// so these do not run on a worker's own runtime.
@@ -213,9 +213,9 @@ impl Drop for StreamPermit {
 
 impl ConnPool {
     /// Creates an empty pool. Must be called within the runtime that will drive the connections.
-    pub(crate) fn new(node: Node, metrics: Arc<ProxyMetrics>) -> Self {
+    pub(crate) fn new(destination: Destination, metrics: Arc<ProxyMetrics>) -> Self {
         Self {
-            node,
+            destination,
             metrics,
             runtime: runtime::Handle::current(),
             classes: Default::default(),
@@ -259,11 +259,11 @@ impl ConnPool {
             self.connect_and_acquire(class),
         ));
         attempt.await.unwrap_or_else(|_| {
-            let server = self.node.upstream_server();
+            let server = self.destination.server();
             let reason = match (server, self.classes[class as usize].recent_failure(server)) {
                 (_, Some(failure)) => failure.reason,
                 (Some(_), None) => "timeout while connecting to a server".to_owned(),
-                (None, None) => self.node.explain_missing_server(),
+                (None, None) => self.destination.explain_missing_server(),
             };
             Err(AttemptError::Connection(ConnectionError { reason, server: None }))
         })
@@ -271,7 +271,7 @@ impl ConnPool {
 
     /// Acquires a permit if an open connection to the upstream server has capacity.
     pub(crate) fn try_acquire(self: &Arc<Self>, class: RequestClass) -> Option<StreamPermit> {
-        let (server, key_generation) = (self.node.upstream_server()?, self.node.key_generation());
+        let (server, key_generation) = (self.destination.server()?, self.destination.key_generation());
         let mut conns = self.classes[class as usize].conns.lock();
         let is_closed = |conn: &PooledConn| conn.usage.is_closed.load(Ordering::Acquire);
         conns.retain(|conn| {
@@ -306,7 +306,7 @@ impl ConnPool {
             self.metrics.refused.inc();
             return Err(AttemptError::Busy);
         }
-        let server = self.node.upstream_server();
+        let server = self.destination.server();
         if let Some(failure) = class_pool.recent_failure(server) {
             if let Some(permit) = self.borrow(class) {
                 return Ok(permit);
@@ -356,7 +356,7 @@ impl ConnPool {
     /// Acquires a permit on any open connection to the upstream server, even one with an earlier key. Only small requests
     /// may take the last half of its streams, and its spare ones.
     fn borrow(self: &Arc<Self>, class: RequestClass) -> Option<StreamPermit> {
-        let server = self.node.upstream_server()?;
+        let server = self.destination.server()?;
         let opened: Vec<_> = self.opened.lock().iter().filter_map(Weak::upgrade).collect();
         opened.iter().find_map(|conn| {
             let _guard = self.classes[conn.class as usize].conns.lock();
@@ -386,10 +386,10 @@ impl ConnPool {
 }
 
 async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn, ConnectionError> {
-    let (node, stopping) = (pool.node.clone(), pool.stopping.clone());
+    let (destination, stopping) = (pool.destination.clone(), pool.stopping.clone());
     let pool = Arc::downgrade(&pool);
-    let key_generation = node.key_generation();
-    let (server, stream) = node.open_tunnel().await.map_err(|error| ConnectionError {
+    let key_generation = destination.key_generation();
+    let (server, stream) = destination.open_tunnel().await.map_err(|error| ConnectionError {
         reason: error.to_string(),
         server: None,
     })?;
@@ -415,7 +415,7 @@ async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn,
         let pings = connection.ping_pong();
         let cause = tokio::select! {
             ended = connection => ended.err().map_or_else(|| "connection closed".to_owned(), |error| error.to_string()),
-            () = ping_failure(pings, &in_use, &node, server) => "ping timeout".to_owned(),
+            () = ping_failure(pings, &in_use, &destination, server) => "ping timeout".to_owned(),
             never = retire_when_idle(pool, class, &in_use) => match never {},
             () = stopping.cancelled(), if class == RequestClass::Blocking => "agent is shutting down".to_owned(),
             () = closing.cancelled() => "connection is no longer needed".to_owned(),
@@ -449,14 +449,19 @@ async fn retire_when_idle(pool: Weak<ConnPool>, class: RequestClass, usage: &Arc
 }
 
 /// Completes when a ping fails or times out. Idle connections are not pinged.
-async fn ping_failure(pings: Option<PingPong>, in_use: &ConnUsage, node: &Node, server: RaftId) {
+async fn ping_failure(
+    pings: Option<PingPong>,
+    in_use: &ConnUsage,
+    destination: &Destination,
+    server: RaftId,
+) {
     let Some(mut pings) = pings else {
         return std::future::pending().await;
     };
     // Sleeps for `PING_INTERVAL`, but for at most `shorter` once the agent has left the server.
     let sleep = |shorter| {
         tokio::time::timeout(PING_INTERVAL, async move {
-            node.upstream_changed(server).await;
+            destination.changed(server).await;
             tokio::time::sleep(shorter).await;
         })
     };

@@ -1,4 +1,4 @@
-//! Builds the requests that a client agent sends upstream. Reads are stored in a form that can be retried.
+//! Builds the requests that are sent upstream, and stores them in a compact form that can be retried.
 
 use std::time::{Duration, Instant};
 
@@ -8,12 +8,20 @@ use hyper::http::uri::PathAndQuery;
 use hyper::{Method, Request, Uri, Version};
 use lictor_node::{RPC_HOLD_TIMEOUT, hold_timeout};
 
+use crate::write_headers::X_WRITE;
+
 /// The time in milliseconds that a request has spent at a client agent, including earlier attempts.
 pub const X_WAITED_MS: HeaderName = HeaderName::from_static("x-lictor-waited-ms");
 /// The client agent's `performance.rpc_hold_timeout` in milliseconds, unless it is the default.
 pub const X_HOLD_MS: HeaderName = HeaderName::from_static("x-lictor-hold-ms");
-/// The headers that are forwarded with a read.
-const READ_HEADERS: [HeaderName; 8] = [
+/// The percent-encoded name of the client agent from which a server has the request that it forwards.
+pub const X_ORIGIN_NODE: HeaderName = HeaderName::from_static("x-lictor-origin-node");
+
+/// The headers that a [`ForwardedRequest`] keeps.
+const KEPT_HEADERS: [HeaderName; 11] = [
+    header::CONTENT_TYPE,
+    header::CONTENT_LENGTH,
+    HeaderName::from_static("x-lictor-explain"),
     HeaderName::from_static("x-consul-token"),
     header::AUTHORIZATION,
     header::ACCEPT_ENCODING,
@@ -23,8 +31,12 @@ const READ_HEADERS: [HeaderName; 8] = [
     header::ACCEPT,
     HeaderName::from_static("last-event-id"),
 ];
-/// Headers that apply only to the client's connection with this agent and are not forwarded.
-const HOP_BY_HOP: [HeaderName; 10] = [
+/// The number of [`KEPT_HEADERS`], at their start, that only a write keeps.
+const WRITE_HEADERS: usize = 3;
+
+/// Headers that apply only to the client's connection with this agent, or that a client must not set. They are not forwarded.
+const HOP_BY_HOP: [HeaderName; 11] = [
+    X_WRITE,
     header::CONNECTION,
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
@@ -38,68 +50,86 @@ const HOP_BY_HOP: [HeaderName; 10] = [
     header::ORIGIN,
 ];
 
-/// A read request that can be retried.
+/// The head of a request that can be retried.
 #[derive(Debug, Clone)]
-pub struct ForwardedRead {
+pub struct ForwardedRequest {
+    /// `None` for GET. Boxed to keep a blocking query small.
+    method: Option<Box<Method>>,
     target: Box<str>,
-    /// Header values, each with the index of its name in [`READ_HEADERS`].
+    /// Header values, each with the index of its name in [`KEPT_HEADERS`].
     headers: Box<[(u8, Box<[u8]>)]>,
-    extra_header: Option<Box<(HeaderName, HeaderValue)>>,
+    extra_headers: Vec<(HeaderName, HeaderValue)>,
     /// The time from which all attempts count their wait.
-    pub(crate) arrived: Instant,
+    pub arrived: Instant,
     pub(crate) wait: Option<Duration>,
     pub(crate) is_stale: bool,
 }
 
-impl ForwardedRead {
+impl ForwardedRequest {
     /// Copies the path, query and forwarded headers of a request. Keeping hyper's parsed request instead
     /// would hold the connection's read buffer in memory for the whole blocking query.
     ///
     /// `wait` is the request's `?wait`, if that is valid and positive. `is_stale` is set for a stale read.
     pub fn new(parts: &Parts, wait: Option<Duration>, is_stale: bool) -> Self {
-        let headers = (0_u8..).zip(READ_HEADERS).filter_map(|(index, name)| {
-            let value = parts.headers.get(&name)?;
+        let is_read = parts.method == Method::GET;
+        let first = if is_read { WRITE_HEADERS } else { 0 };
+        // A request has few headers, so this is cheaper than a lookup of each name.
+        let headers = parts.headers.iter().filter_map(|(name, value)| {
+            let (index, _) = (0_u8..)
+                .zip(&KEPT_HEADERS)
+                .skip(first)
+                .find(|(_, kept)| *kept == name)?;
             Some((index, value.as_bytes().into()))
         });
         Self {
+            method: (!is_read).then(|| Box::new(parts.method.clone())),
             target: parts
                 .uri
                 .path_and_query()
                 .map_or("/", PathAndQuery::as_str)
                 .into(),
             headers: headers.collect(),
-            extra_header: None,
+            extra_headers: Vec::new(),
             arrived: Instant::now(),
             wait,
             is_stale,
         }
     }
 
-    /// Sets or removes the one header that the agent adds itself. Returns the previous one.
-    pub fn set_extra_header(
-        &mut self,
-        header: Option<(HeaderName, HeaderValue)>,
-    ) -> Option<(HeaderName, HeaderValue)> {
-        std::mem::replace(&mut self.extra_header, header.map(Box::new)).map(|header| *header)
+    /// Adds a header of this process's own. It replaces any that the request had.
+    pub fn set_header(&mut self, name: HeaderName, value: HeaderValue) {
+        self.extra_headers.reserve_exact(1);
+        self.extra_headers.push((name, value));
     }
 
-    pub(crate) fn to_request(&self) -> Request<()> {
+    /// Removes a header that [`Self::set_header`] has added. Returns whether there was one.
+    pub fn remove_header(&mut self, name: &HeaderName) -> bool {
+        let at = self.extra_headers.iter().position(|(other, _)| other == name);
+        at.map(|at| self.extra_headers.remove(at)).is_some()
+    }
+
+    /// Builds the upstream request, without its body.
+    pub fn to_request(&self) -> Request<()> {
         let headers = self.headers.iter().filter_map(|(index, value)| {
             // Cannot fail: the bytes came from a valid header value.
             let value = HeaderValue::from_bytes(value).ok()?;
-            Some((READ_HEADERS[usize::from(*index)].clone(), value))
+            Some((KEPT_HEADERS[usize::from(*index)].clone(), value))
         });
         let target = PathAndQuery::try_from(&*self.target).ok();
+        let mut headers: HeaderMap = headers.collect();
+        for (name, value) in &self.extra_headers {
+            headers.insert(name, value.clone());
+        }
         build_request(
-            Method::GET,
+            self.method.as_deref().cloned().unwrap_or_default(),
             target,
-            headers.chain(self.extra_header.as_deref().cloned()).collect(),
+            headers,
         )
     }
 }
 
-/// Builds the upstream request for a write, without its body.
-pub(crate) fn write_request(parts: Parts) -> Request<()> {
+/// Builds the upstream request for a client agent's write, with all of the client's headers and without its body.
+pub fn write_request(parts: Parts) -> Request<()> {
     let mut headers = parts.headers;
     for name in HOP_BY_HOP {
         headers.remove(name);

@@ -1,13 +1,13 @@
 //! One HTTP/2 request-response exchange with the upstream server. Dropping the request future or the response
 //! body resets the stream, which cancels the request on the server.
 
-use std::future::poll_fn;
+use std::future::{poll_fn, ready};
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use futures_util::future::FutureExt as _;
+use futures_util::future::{Either, FutureExt as _};
 use h2::{Reason, RecvStream, SendStream};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Frame, SizeHint};
@@ -16,7 +16,10 @@ use hyper::{Request, Response};
 
 use crate::Guard;
 use crate::connection_pool::StreamPermit;
-use crate::request_body::ForwardedRequestBody;
+use crate::request_body::ReplayBody;
+
+/// Maximum size of a response that is received completely before it is passed on. It fits in every flow-control window.
+const BUFFERED_MAX_BYTES: u64 = 64 * 1024;
 
 /// The failure of a forwarded write.
 pub(crate) enum WriteError {
@@ -35,7 +38,17 @@ impl StreamPermit {
     ) -> Result<impl Future<Output = Result<Response<UpstreamBody>, h2::Error>> + Send, h2::Error> {
         let sent = self.sender().send_request(request, true);
         let (response, _) = sent.inspect_err(|_| self.mark_closed())?;
-        Ok(response.map(|response| Ok(UpstreamBody::wrap(response?, self))))
+        Ok(response.then(
+            |response| match response.map(|response| UpstreamBody::wrap(response, self)) {
+                Ok(mut response) => match response.body_mut().buffer().now_or_never() {
+                    Some(buffered) => Either::Left(ready(buffered.map(|()| response))),
+                    None => Either::Right(Box::pin(async move {
+                        response.body_mut().buffer().await.map(|()| response)
+                    })),
+                },
+                Err(error) => Either::Left(ready(Err(error))),
+            },
+        ))
     }
 
     /// Sends a request, streams its body, and waits for the response headers. They can arrive before the
@@ -43,7 +56,7 @@ impl StreamPermit {
     pub(crate) async fn send_write(
         self,
         request: Request<()>,
-        body: &mut ForwardedRequestBody,
+        mut body: ReplayBody,
     ) -> Result<Response<UpstreamBody>, WriteError> {
         let is_empty = body.is_end_stream();
         let sent = self.sender().send_request(request, is_empty);
@@ -54,13 +67,19 @@ impl StreamPermit {
         let response = tokio::select! {
             biased;
             response = &mut response => response,
-            upload = send_body(body, &mut send_stream), if !is_empty => match upload {
+            upload = send_body(&mut body, &mut send_stream), if !is_empty => match upload {
                 Ok(()) => response.await,
                 Err(error) => return Err(WriteError::NoResponse(error.to_string())),
             },
         };
         let response = response.map_err(|error| WriteError::NoResponse(error.to_string()))?;
-        Ok(UpstreamBody::wrap(response, self))
+        let mut response = UpstreamBody::wrap(response, self);
+        response
+            .body_mut()
+            .buffer()
+            .await
+            .map_err(|error| WriteError::NoResponse(error.to_string()))?;
+        Ok(response)
     }
 }
 
@@ -71,10 +90,7 @@ impl StreamPermit {
 ///
 /// Returns an error if the client aborts the body. The stream is then reset, so that the server does not
 /// treat the partial body as complete.
-async fn send_body(
-    body: &mut ForwardedRequestBody,
-    send_stream: &mut SendStream<Bytes>,
-) -> Result<(), hyper::Error> {
+async fn send_body(body: &mut ReplayBody, send_stream: &mut SendStream<Bytes>) -> Result<(), hyper::Error> {
     while let Some(frame) = body.frame().await {
         let frame = frame.inspect_err(|_| send_stream.send_reset(Reason::CANCEL))?;
         let Ok(mut data) = frame.into_data() else { continue };
@@ -102,6 +118,8 @@ async fn send_body(
 /// The body of an upstream response, streamed through the client agent.
 #[derive(Debug)]
 pub(crate) struct UpstreamBody {
+    /// The data that [`Self::buffer`] has taken from `rest`.
+    buffered: Bytes,
     rest: RecvStream,
     /// Remaining length, if the server sent `Content-Length`.
     rest_len: Option<u64>,
@@ -119,12 +137,35 @@ impl UpstreamBody {
         }
     }
 
+    /// Receives a small body completely, so that the request can still be repeated if its server fails after the headers.
+    /// Cancel safe.
+    async fn buffer(&mut self) -> Result<(), h2::Error> {
+        let len = self
+            .rest_len
+            .filter(|len| *len <= BUFFERED_MAX_BYTES)
+            .unwrap_or(0);
+        while (self.buffered.len() as u64) < len
+            && let Some(data) = self.rest.data().await
+        {
+            let data = data?;
+            // An error here also surfaces on the next read.
+            let _ = self.rest.flow_control().release_capacity(data.len());
+            self.buffered = if self.buffered.is_empty() {
+                data
+            } else {
+                [&self.buffered[..], &data].concat().into()
+            };
+        }
+        Ok(())
+    }
+
     fn wrap(response: Response<RecvStream>, permit: StreamPermit) -> Response<Self> {
         permit.record_response();
         let len = response.headers().get(CONTENT_LENGTH);
         let len = len.and_then(|len| len.to_str().ok()?.parse().ok());
         response.map(|rest| Self {
             rest_len: if rest.is_end_stream() { Some(0) } else { len },
+            buffered: Bytes::new(),
             rest,
             _permit: permit,
             _guard: None,
@@ -140,18 +181,21 @@ impl Body for UpstreamBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        let Some(data) = ready!(self.rest.poll_data(cx)) else {
-            return Poll::Ready(None);
-        };
-        let data = data.map_err(io::Error::other)?;
-        // Release flow-control capacity for the consumed bytes. An error here also surfaces on the next poll.
-        let _ = self.rest.flow_control().release_capacity(data.len());
+        let mut data = std::mem::take(&mut self.buffered);
+        if data.is_empty() {
+            let Some(received) = ready!(self.rest.poll_data(cx)) else {
+                return Poll::Ready(None);
+            };
+            data = received.map_err(io::Error::other)?;
+            // Release flow-control capacity for the consumed bytes. An error here also surfaces on the next poll.
+            let _ = self.rest.flow_control().release_capacity(data.len());
+        }
         self.rest_len = self.rest_len.map(|len| len.saturating_sub(data.len() as u64));
         Poll::Ready(Some(Ok(Frame::data(data))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.rest.is_end_stream()
+        self.buffered.is_empty() && self.rest.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -1,16 +1,14 @@
-//! Request forwarding on a client agent (an agent that does not run Raft). Requests for cluster state are
-//! proxied to the upstream server, the server that the agent is currently connected to, and the responses are
-//! streamed back.
+//! Request forwarding. A client agent (an agent that does not run Raft) proxies the requests for cluster state to its
+//! upstream server, and streams the responses back. A server that lags does the same with its leader.
 //!
 //! ```text
-//! request ─────┬─ write ──> server   sent at most once; if the response is lost, the outcome is unknown
-//!              └─ read ───> server   retried if the response is lost or late, or the agent switches servers
+//! request ─────┬─ write ──> server   repeated under its identity if the response is lost, or the server changes
+//!              └─ read ───> server   retried if the response is lost or late, or the server changes
 //! ```
 //!
 //! Every request has its own upstream request, so a response is never older than its request.
 //! A request that is sent late or again carries the time that has already passed, and the server deducts it
-//! from `?wait`. Writes and event streams stay with their server for as long as it is reachable, even if the
-//! agent switches to another one.
+//! from `?wait`. Event streams, and writes that cannot be repeated, stay with their server for as long as it is reachable.
 //!
 //! API clients do not block each other, because each [`RequestClass`] has its own connections.
 //! When an API client disconnects,
@@ -22,10 +20,12 @@ mod forwarded_request;
 mod http2_exchange;
 mod read_deadline;
 mod request_body;
+mod write;
+mod write_headers;
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -33,25 +33,22 @@ use http_body_util::BodyExt as _;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::Response;
 use hyper::header::CONTENT_TYPE;
-use hyper::http::request::Parts;
-use lictor_http_transport::{RequestProgress, UnreadBody};
-use lictor_node::{Node, hold_timeout};
+use lictor_node::{Destination, hold_timeout};
 use lictor_proto::RaftId;
 use lictor_telemetry::Counter;
 
 pub use self::connection_pool::RequestClass;
 use self::connection_pool::{ConnPool, StreamPermit};
 use self::event_stream_body::EventStreamBody;
-pub use self::forwarded_request::{ForwardedRead, X_HOLD_MS, X_WAITED_MS};
-use self::http2_exchange::{UpstreamBody, WriteError};
+pub use self::forwarded_request::{ForwardedRequest, X_HOLD_MS, X_ORIGIN_NODE, X_WAITED_MS, write_request};
+use self::http2_exchange::UpstreamBody;
 use self::read_deadline::{ReadDeadline, attempt_late};
-use self::request_body::ForwardedRequestBody;
+pub use self::request_body::{BodyBudget, ReplayBody};
+pub use self::write::ForwardedWrite;
+pub use self::write_headers::{attempt_header, decode_identity};
 
 /// Delay between two attempts to forward a request.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Some API clients half-close their connection just to mark the end of a request. A half-close therefore
-/// counts as a disconnect only after a forwarded write has been pending for this long.
-const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 /// The error of a blocking query that was waiting when its cluster was replaced by a recovered or rebuilt one.
 const RECOVERED_MESSAGE: &str =
     "the cluster was recovered from quorum loss or rebuilt; repeat the query without its index";
@@ -62,10 +59,10 @@ pub type Body = UnsyncBoxBody<Bytes, io::Error>;
 /// A value that is dropped with the body of a response, such as the request's share of a limit.
 pub type Guard = Option<Box<dyn std::fmt::Debug + Send + Sync>>;
 
-/// Forwards a client agent's requests to its upstream server.
+/// Forwards requests to a [`Destination`].
 #[derive(Debug)]
 pub struct Proxy {
-    node: Node,
+    destination: Destination,
     pool: Arc<ConnPool>,
 }
 
@@ -90,9 +87,12 @@ pub enum ForwardError {
     /// The client aborted the body of its write.
     #[error("unexpected EOF")]
     BodyAborted,
-    /// No server responded. For a write, the message says if the outcome is unknown.
+    /// No server responded, and the request had no effect.
     #[error("{0}")]
     Failed(String),
+    /// A write may have had an effect. Holds the reason why it was not repeated, or why that did not help.
+    #[error("rpc error making call: {0}; the outcome is unknown")]
+    OutcomeUnknown(String),
 }
 
 /// The failure of one forwarding attempt.
@@ -111,85 +111,16 @@ struct ConnectionError {
 
 impl Proxy {
     /// Creates the proxy. Must be called within the runtime that will drive the upstream connections.
-    pub fn new(node: Node, metrics: Arc<ProxyMetrics>) -> Self {
+    pub fn new(destination: Destination, metrics: Arc<ProxyMetrics>) -> Self {
         Self {
-            pool: Arc::new(ConnPool::new(node.clone(), metrics)),
-            node,
+            pool: Arc::new(ConnPool::new(destination.clone(), metrics)),
+            destination,
         }
     }
 
     /// Aborts forwarded blocking requests and stops retrying. Called at shutdown.
     pub fn stop(&self) {
         self.pool.stop();
-    }
-
-    /// Forwards a write, at most once, while watching for its client to disconnect.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if no server has responded.
-    pub async fn write(
-        &self,
-        class: RequestClass,
-        mut parts: Parts,
-        body: UnreadBody,
-        guard: Guard,
-    ) -> Result<Response<Body>, ForwardError> {
-        let progress = parts.extensions.remove::<Arc<RequestProgress>>();
-        let (body, aborted) = ForwardedRequestBody::new(body);
-        let mut response = std::pin::pin!(self.send_write(class, parts, body));
-        let mut early_result = None;
-        // Watch for a client disconnect only if the request is small. The check reads one byte at a time from
-        // the socket, which would slow down a large upload.
-        if let Some(progress) = progress.filter(|_| class == RequestClass::Small) {
-            early_result = tokio::time::timeout(HALF_CLOSE_GRACE, response.as_mut())
-                .await
-                .ok();
-            if early_result.is_none() {
-                progress.mark_blocking();
-            }
-        }
-        let response = match early_result {
-            Some(response) => response,
-            None => response.await,
-        };
-        match response {
-            Ok(response) => Ok(box_body(response, guard)),
-            Err(_) if aborted.load(Ordering::Acquire) => Err(ForwardError::BodyAborted),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Sends a write at most once. Retries only if the request was certainly not sent.
-    async fn send_write(
-        &self,
-        class: RequestClass,
-        parts: Parts,
-        mut body: ForwardedRequestBody,
-    ) -> Result<Response<UpstreamBody>, ForwardError> {
-        let request = forwarded_request::write_request(parts);
-        let arrived = Instant::now();
-        let deadline = arrived + hold_timeout();
-        loop {
-            let conn_error = match self.pool.acquire(class, deadline).await {
-                Err(AttemptError::Busy) => return Err(ForwardError::Busy),
-                Err(AttemptError::Connection(conn_error)) => conn_error,
-                Ok(permit) => {
-                    let server = permit.server();
-                    let request = forwarded_request::with_time_waited(request.clone(), arrived.elapsed());
-                    // If the server becomes unreachable, the pool closes the connection and the write fails.
-                    match permit.send_write(request, &mut body).await {
-                        Ok(response) => return Ok(response),
-                        Err(WriteError::NoResponse(reason)) => return Err(unknown_outcome(&reason)),
-                        Err(WriteError::NotSent(error)) => ConnectionError {
-                            reason: error.to_string(),
-                            server: Some(server),
-                        },
-                    }
-                }
-            };
-            self.before_retry(conn_error, deadline).await?;
-        }
     }
 
     /// Sends a read, and retries it until a server responds or its deadline passes.
@@ -200,7 +131,7 @@ impl Proxy {
     pub async fn read(
         &self,
         class: RequestClass,
-        request: &ForwardedRead,
+        request: &ForwardedRequest,
         guard: Guard,
     ) -> Result<Response<Body>, ForwardError> {
         let arrived = request.arrived;
@@ -221,7 +152,7 @@ impl Proxy {
     async fn read_until_deadline(
         &self,
         class: RequestClass,
-        request: &ForwardedRead,
+        request: &ForwardedRequest,
         arrived: Instant,
         guard: Guard,
     ) -> Result<Response<Body>, ForwardError> {
@@ -229,7 +160,7 @@ impl Proxy {
         let response = tokio::select! {
             biased;
             response = self.retry_read(class, request, arrived) => response?,
-            reason = deadline.passed(&self.node, &self.pool) => return Err(ForwardError::Failed(reason)),
+            reason = deadline.passed(&self.destination, &self.pool) => return Err(ForwardError::Failed(reason)),
         };
         if response
             .headers()
@@ -238,15 +169,15 @@ impl Proxy {
         {
             return Ok(box_body(response, guard));
         }
-        let node = self.node.clone();
-        let end = Box::pin(async move { deadline.leader_lost(&node).await });
+        let destination = self.destination.clone();
+        let end = Box::pin(async move { deadline.leader_lost(&destination).await });
         Ok(response.map(|body| EventStreamBody::new(body.holding(guard), end).boxed_unsync()))
     }
 
     async fn retry_read(
         &self,
         class: RequestClass,
-        request: &ForwardedRead,
+        request: &ForwardedRequest,
         arrived: Instant,
     ) -> Result<Response<UpstreamBody>, ForwardError> {
         // A blocking query that is repeated has spent its time on a server, not looking for one.
@@ -257,15 +188,15 @@ impl Proxy {
         };
         let mut give_up = started + hold_timeout();
         let cluster = self
-            .node
-            .upstream_cluster()
+            .destination
+            .cluster()
             .filter(|_| class == RequestClass::Blocking);
         loop {
             let conn_error = match self.pool.acquire(class, give_up).await {
                 Err(AttemptError::Busy) => return Err(ForwardError::Busy),
                 Err(AttemptError::Connection(conn_error)) => conn_error,
                 // A recovered cluster may have lost the query's index, and would sleep until it gets there again.
-                Ok(_) if cluster.is_some() && cluster != self.node.upstream_cluster() => {
+                Ok(_) if cluster.is_some() && cluster != self.destination.cluster() => {
                     return Err(ForwardError::Failed(RECOVERED_MESSAGE.to_owned()));
                 }
                 Ok(permit) => {
@@ -293,7 +224,7 @@ impl Proxy {
     /// Repeats a blocking query beside the attempt that was sent at `sent`, if that is late and a connection has room.
     async fn repeat_if_late(
         &self,
-        request: &ForwardedRead,
+        request: &ForwardedRequest,
         sent: Instant,
     ) -> Result<Response<UpstreamBody>, ConnectionError> {
         attempt_late(request, sent).await;
@@ -309,9 +240,9 @@ impl Proxy {
             return Err(ForwardError::Stopping);
         }
         if let Some(server) = conn_error.server {
-            self.node.report_server_failure(server);
+            self.destination.report_failure(server);
         }
-        let no_known_servers = conn_error.server.is_none() && self.node.known_servers().is_empty();
+        let no_known_servers = conn_error.server.is_none() && !self.destination.knows_servers();
         if no_known_servers || Instant::now() >= deadline {
             return Err(ForwardError::Failed(conn_error.reason));
         }
@@ -324,7 +255,7 @@ impl Proxy {
     async fn try_read(
         &self,
         permit: StreamPermit,
-        request: &ForwardedRead,
+        request: &ForwardedRequest,
         waited: Duration,
     ) -> Result<Response<UpstreamBody>, ConnectionError> {
         let server = permit.server();
@@ -338,15 +269,11 @@ impl Proxy {
         tokio::select! {
             biased;
             response = response => response.map_err(|error| conn_error(error.to_string())),
-            () = self.node.upstream_changed(server) => Err(conn_error("lost connection to the server".to_owned())),
+            () = self.destination.changed(server) => Err(conn_error("lost connection to the server".to_owned())),
         }
     }
 }
 
 fn box_body(response: Response<UpstreamBody>, guard: Guard) -> Response<Body> {
     response.map(|body| body.holding(guard).boxed_unsync())
-}
-
-fn unknown_outcome(reason: &str) -> ForwardError {
-    ForwardError::Failed(format!("rpc error making call: {reason}; the outcome is unknown"))
 }

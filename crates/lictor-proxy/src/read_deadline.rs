@@ -7,10 +7,10 @@
 use std::future::pending;
 use std::time::{Duration, Instant};
 
-use lictor_node::{Node, hold_timeout};
+use lictor_node::{Destination, hold_timeout};
 use tokio::time::{sleep, sleep_until};
 
-use crate::ForwardedRead;
+use crate::ForwardedRequest;
 use crate::connection_pool::ConnPool;
 
 /// Time allowed for the transit of a response that a server sends at the last moment.
@@ -29,7 +29,7 @@ pub(crate) struct ReadDeadline {
 }
 
 impl ReadDeadline {
-    pub(crate) fn new(request: &ForwardedRead, arrived: Instant) -> Self {
+    pub(crate) fn new(request: &ForwardedRequest, arrived: Instant) -> Self {
         Self {
             arrived,
             latest: request
@@ -40,13 +40,14 @@ impl ReadDeadline {
     }
 
     /// Waits until the read must fail, and returns the error message.
-    pub(crate) async fn passed(self, node: &Node, pool: &ConnPool) -> String {
+    pub(crate) async fn passed(self, destination: &Destination, pool: &ConnPool) -> String {
         let reason = tokio::select! {
-            () = self.leader_lost(node) => "No cluster leader",
+            () = self.leader_lost(destination) => "No cluster leader",
             () = self.overdue(pool) => "rpc error making call: i/o deadline reached",
         };
-        node.upstream_server()
-            .map_or_else(|| node.explain_missing_server(), |_| reason.to_owned())
+        destination
+            .server()
+            .map_or_else(|| destination.explain_missing_server(), |_| reason.to_owned())
     }
 
     /// Waits until the response is overdue. A server that is still sending other responses may
@@ -68,13 +69,13 @@ impl ReadDeadline {
 
     /// Waits until the agent has lost contact with the leader, and the read has been held for as long as a
     /// server would hold it. Never returns for a stale read.
-    pub(crate) async fn leader_lost(self, node: &Node) {
+    pub(crate) async fn leader_lost(self, destination: &Destination) {
         if self.is_stale {
             return pending().await;
         }
         let held_until = self.arrived + hold_timeout();
         loop {
-            node.leader_contact_lost().await;
+            destination.leader_contact_lost().await;
             if Instant::now() >= held_until {
                 return;
             }
@@ -86,7 +87,7 @@ impl ReadDeadline {
 
 /// Waits until the attempt that was sent at `sent` must be repeated. Never returns for an attempt that was sent after
 /// that time, because the server responds to it without waiting.
-pub(crate) async fn attempt_late(request: &ForwardedRead, sent: Instant) {
+pub(crate) async fn attempt_late(request: &ForwardedRequest, sent: Instant) {
     let due = request
         .wait
         .and_then(|wait| request.arrived.checked_add(with_jitter(wait) + REPEAT_AFTER));

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use lictor_proto::SessionId;
 use lictor_proto::v1::{CheckRow, NodeRow, ServiceRow, SessionEnding};
 
-use crate::{KvRow, KvWriteDetails, QueueLease, QueueOutcome, Table, TableRow};
+use crate::{KvFields, KvRow, KvWriteDetails, QueueLease, QueueOutcome, Table, TableRow, Value};
 
 /// The outcome of one command. A failed check-and-set or lock acquisition is a regular outcome, not an error.
 #[derive(Debug, Clone)]
@@ -26,6 +26,39 @@ pub enum Outcome {
     /// Like `Bool`, but with details for a client that requested them. See
     /// [`State::explain`](crate::State::explain).
     Explained(KvWriteDetails),
+}
+
+impl Outcome {
+    /// Returns a copy to keep for a while, and the approximate number of bytes that it keeps in memory or on disk. The copy
+    /// does not refer to large values that the client does not receive.
+    pub fn retained(&self) -> (Self, usize) {
+        let mut copy = self.clone();
+        let mut bytes = size_of::<Self>();
+        match &mut copy {
+            Self::Txn(txn) => {
+                bytes += txn.message_bytes();
+                for result in &mut txn.results {
+                    let TxnResult::Kv {
+                        row,
+                        with_value: false,
+                    } = result
+                    else {
+                        continue;
+                    };
+                    if row.large_value().is_some() {
+                        *row = KvRow::new(&KvFields {
+                            value: Value::default(),
+                            ..row.fields()
+                        });
+                    }
+                    bytes += row.value().len();
+                }
+            }
+            Self::Failed(error) => bytes += error.to_string().len(),
+            Self::Bool(_) | Self::Queue(_) | Self::Explained(_) => {}
+        }
+        (copy, bytes)
+    }
 }
 
 /// The error returned when the state machine rejects a command. The messages match Consul's.

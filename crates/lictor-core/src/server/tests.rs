@@ -347,7 +347,10 @@ fn expiry_overtakes_client_proposals_that_wait_for_a_slow_disk() {
 
     for id in 0..10 {
         let (id, data) = (ProposalId(id), vec![1; 600_000]);
-        pair.deliver(0, Event::Propose(Proposal { id, data }));
+        pair.deliver(
+            0,
+            Event::Propose(pair.servers[0].0.raft().status().term, Proposal { id, data }),
+        );
     }
     pair.advance(300);
 

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http_body_util::Either;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use lictor_auth::now_ns;
 use lictor_http_transport::{Caller, UnreadBody};
 use lictor_node::{Consistency, ReadError, ReadMeta, hold_timeout};
-use lictor_proxy::X_WAITED_MS;
+use lictor_proxy::{BodyBudget, ReplayBody, X_WAITED_MS};
 use lictor_state::State;
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -35,7 +36,7 @@ use crate::response::reply::{BodyFormat, Indent};
 use lictor_proto::Command;
 use lictor_proto::v1::Author;
 
-const X_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
+pub(crate) const X_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 /// Internal marker header. A server sets it on requests that a client agent has forwarded.
 const X_FROM_AGENT: HeaderName = HeaderName::from_static("x-lictor-of-agent");
 const X_EXPLAIN: HeaderName = HeaderName::from_static("x-lictor-explain");
@@ -153,6 +154,8 @@ pub(crate) struct RequestContext {
     target: Arc<[u8]>,
     authz: RequestAuthorizer,
     body: Option<UnreadBody>,
+    /// The body in place of `body`, if the request may have to be passed to the leader. Boxed to keep reads small.
+    replay: Option<Box<(Option<u64>, ReplayBody)>>,
     pub(crate) caller: Caller,
     /// Whether a client agent has set [`X_ABOVE_RPC_RATE`].
     is_above_rpc_rate: bool,
@@ -199,6 +202,7 @@ impl RequestContext {
             target: Arc::from(target.as_slice()),
             authz,
             body: Some(body),
+            replay: None,
             caller: Caller::Unix,
             is_above_rpc_rate: false,
             base: None,
@@ -251,6 +255,7 @@ impl RequestContext {
             form: None,
             read_meta: None,
             body: None,
+            replay: None,
         }
     }
 
@@ -551,7 +556,18 @@ impl RequestContext {
 
     /// Returns the declared body length, or `None` for a chunked body.
     pub(crate) fn content_length(&self) -> Option<u64> {
-        self.body.as_ref().map_or(Some(0), UnreadBody::declared_len)
+        match &self.replay {
+            Some(replay) => replay.0,
+            None => self.body.as_ref().map_or(Some(0), UnreadBody::declared_len),
+        }
+    }
+
+    /// Returns a handle with which the body can be read again after the handler has read it with [`Self::body`].
+    pub(crate) fn record_body(&mut self, budget: &BodyBudget) -> Option<ReplayBody> {
+        let len = self.content_length();
+        let body = ReplayBody::new(self.body.take()?, Some(budget.clone()));
+        self.replay = Some(Box::new((len, body.rewind()?)));
+        Some(body)
     }
 
     /// Returns `true` if the request has a `Content-Type` header.
@@ -578,13 +594,12 @@ impl RequestContext {
     ///
     /// Returns 413 if the body exceeds `limit_bytes`, 408 on timeout, or 400 or 500 if the client aborts.
     pub(crate) async fn body(&mut self, limit_bytes: usize) -> Result<Bytes, ApiError> {
-        match self.take_body() {
-            Some(body) => {
-                let grace = self.api.limits.body_grace;
-                body::read(body, limit_bytes, grace, self.route.body).await
-            }
-            None => Ok(Bytes::new()),
-        }
+        let body = match (self.take_body(), self.replay.take()) {
+            (Some(body), _) => Either::Left(body),
+            (None, Some(replay)) => Either::Right(replay.1),
+            (None, None) => return Ok(Bytes::new()),
+        };
+        body::read(body, limit_bytes, self.api.limits.body_grace, self.route.body).await
     }
 }
 

@@ -37,6 +37,10 @@ pub(crate) struct Route {
     pub(crate) reads_one_row: bool,
     /// The members of [`WRITE_PARAMS`] that this route supports, each with a method.
     pub(crate) write_params: &'static [(Verb, &'static str)],
+    pub(crate) repeat: Repeat,
+    /// The response to a successful write with this method, if the write can remove the object or the token that its own
+    /// repeat would be checked against.
+    pub(crate) removal_reply: Option<(Verb, fn() -> Reply)>,
     pub(crate) max_stale: MaxStale,
     /// If reads support `?cached`, the text with which their path must end. It is usually empty.
     pub(crate) cached_suffix: Option<&'static str>,
@@ -128,6 +132,18 @@ pub(crate) enum Rate {
     /// Like `ByMethod`, except for the requests that the function selects. Those may renew or release a lock, and
     /// the handler applies the limits, with [`RequestContext::admit_unless_held`] or [`RequestContext::admit`].
     ExceptLocks(fn(Verb, Query<'_>) -> bool),
+}
+
+/// What a client agent does if it loses the response to a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Repeat {
+    /// It reports an unknown outcome.
+    Never,
+    /// It repeats the write under its identity. The handler's only effect must be one command, and it must take the IDs
+    /// that it generates from [`RequestWrite::generate_id`](lictor_node::RequestWrite::generate_id).
+    Once,
+    /// It repeats the request, which may take effect any number of times.
+    Freely,
 }
 
 /// The effect of `?max_stale` on a route's reads, as in Consul.
@@ -224,6 +240,15 @@ impl Route {
     pub(crate) fn is_cached(&self, path: &[u8], query: Query<'_>) -> bool {
         self.cached_suffix
             .is_some_and(|suffix| query.has("cached") && path.ends_with(suffix.as_bytes()))
+    }
+
+    /// Returns how a write with this query is repeated. An import has many commands.
+    pub(crate) fn repeat(&self, query: Query<'_>) -> Repeat {
+        if self.policy.keys == Keys::InPath && query.has("import") {
+            Repeat::Never
+        } else {
+            self.repeat
+        }
     }
 
     /// Returns whether a request with this method may change the state.

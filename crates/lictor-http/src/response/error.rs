@@ -19,6 +19,8 @@ pub(crate) struct ApiError {
     meta: Option<QueryHeaders>,
     /// The limit or setting that refused the request, for the log.
     limit: Option<&'static str>,
+    /// Whether the cause is this server's, so that another server may succeed: it has no leader, or is shutting down.
+    is_unavailable: bool,
 }
 
 impl ApiError {
@@ -28,6 +30,7 @@ impl ApiError {
             text: text.into(),
             meta: None,
             limit: None,
+            is_unavailable: false,
         }
     }
 
@@ -99,6 +102,17 @@ impl ApiError {
         self.status
     }
 
+    pub(crate) fn is_unavailable(&self) -> bool {
+        self.is_unavailable
+    }
+
+    fn unavailable(self) -> Self {
+        Self {
+            is_unavailable: true,
+            ..self
+        }
+    }
+
     pub(crate) fn into_text(self) -> String {
         self.text.into_owned()
     }
@@ -139,7 +153,12 @@ impl From<ProposeError> for ApiError {
         match error {
             ProposeError::Overloaded => Self::too_many("writes in flight", error.to_string()),
             ProposeError::Storage(text) => Self::internal(text).at_limit(STORAGE_LIMITS),
-            ProposeError::Stopping => Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+            ProposeError::Stopping => {
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()).unavailable()
+            }
+            ProposeError::NoLeader | ProposeError::OutcomeUnknown => {
+                Self::internal(error.to_string()).unavailable()
+            }
             ProposeError::TooLarge(_) => Self::too_large(error.to_string()),
             _ => Self::internal(error.to_string()),
         }
@@ -149,7 +168,10 @@ impl From<ProposeError> for ApiError {
 impl From<ReadError> for ApiError {
     fn from(error: ReadError) -> Self {
         match error {
-            ReadError::Stopping => Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+            ReadError::Stopping => {
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()).unavailable()
+            }
+            ReadError::NoLeader => Self::internal(error.to_string()).unavailable(),
             _ => Self::internal(error.to_string()),
         }
     }

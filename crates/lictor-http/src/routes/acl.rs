@@ -183,7 +183,7 @@ fn check_body_id(kind: &str, id: Option<&Bytes>, body_id: &str) -> Result<(), Ap
 }
 
 fn new_id() -> Bytes {
-    Bytes::copy_from_slice(Uuid::new_v4().as_bytes())
+    Bytes::copy_from_slice(lictor_node::RequestWrite::generate_id("id").as_bytes())
 }
 
 fn format_id(id: &[u8]) -> String {

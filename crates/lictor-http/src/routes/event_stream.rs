@@ -23,12 +23,14 @@ use tokio::time::{Instant, timeout};
 use crate::request::context::{RequestContext, StreamRead};
 use crate::request::kv_extensions;
 use crate::request::position::{Cursor, Position, X_POSITION};
+use crate::request::route::RunsOn;
 use crate::response::body::ChunkReceiver;
 use crate::response::error::ApiError;
 use crate::response::json_list_encoder::CHUNK_BYTES;
 use crate::response::quota::Charge;
 use crate::response::reply::{BodyFormat, JsonBody, Reply};
 use crate::routes::kv::changes_since_index;
+use lictor_node::{Consistency, ReadError};
 
 /// Maximum number of body chunks queued for the connection.
 const CHUNKS_MAX: usize = 2;
@@ -180,12 +182,19 @@ impl EventStream {
                 return Ok(());
             }
             let wait = HEARTBEAT_INTERVAL;
+            let is_stale = self.ctx.route.policy.runs_on == RunsOn::Local
+                || self
+                    .ctx
+                    .read_options()
+                    .is_ok_and(|options| options.consistency == Consistency::Stale);
             let read = self
                 .ctx
                 .route
                 .handle(self.ctx.for_stream(StreamRead { cursor, wait }));
             let result = tokio::select! {
                 result = read => result,
+                // The leader serves the client's next request.
+                () = self.ctx.api.node.lag_signal(), if !is_stale => Err(ReadError::NoLeader.into()),
                 () = self.chunks.closed() => return Err(StreamEnded),
             };
             let next = result

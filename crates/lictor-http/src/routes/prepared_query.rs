@@ -73,7 +73,7 @@ async fn create(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         let text = "ID must be empty when creating a new prepared query";
         return Err(ApiError::internal(text));
     }
-    let id = Uuid::new_v4();
+    let id = lictor_node::RequestWrite::generate_id("id");
     set(&ctx, None, id, request).await?;
     Ok(Reply::json(&json!({"ID": id.to_string()})))
 }

@@ -13,7 +13,7 @@ use crate::request::context::RequestContext;
 use crate::request::context::Verb::{self, Delete, Get, Post, Put};
 use crate::request::enterprise_params::EnterpriseCheck::{self, Partitions, Skip};
 use crate::request::route::{
-    Audited, BodyKind, HandlerFuture, Keys, Leader, MaxStale, Policy, Rate, Redaction, Route, RunsOn,
+    Audited, BodyKind, HandlerFuture, Keys, Leader, MaxStale, Policy, Rate, Redaction, Repeat, Route, RunsOn,
 };
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -71,14 +71,14 @@ pub(crate) const KV_PATH: &str = "/v1/kv/";
 
 #[rustfmt::skip]
 const LISTED: &[Route] = &[
-    route(KV_PATH, &[Get, Put, Delete], KV, kv::serve)
+    route(KV_PATH, &[Get, Put, Delete], KV, kv::serve).once()
         .params(&[(Put, "ttl"), (Put, "queue")]).one_row().body(BodyKind::Raw).summary("consul.kvs.apply"),
     // Transactions, sessions, status.
-    route("/v1/txn", &[Put], TRANSACTION, to!(txn::apply))
+    route("/v1/txn", &[Put], TRANSACTION, to!(txn::apply)).once()
         .enterprise(Skip).body(BodyKind::Transaction).summary("consul.txn.apply"),
-    route("/v1/session/create", &[Put], CLUSTER, to!(session::create)).summary("consul.session.apply"),
-    route("/v1/session/destroy/", &[Put], DESTROY, to!(session::destroy)).summary("consul.session.apply"),
-    route("/v1/session/renew/", &[Put], RENEWAL, to!(session::renew)).summary("consul.session.renew"),
+    route("/v1/session/create", &[Put], CLUSTER, to!(session::create)).once().summary("consul.session.apply"),
+    route("/v1/session/destroy/", &[Put], DESTROY, to!(session::destroy)).once().summary("consul.session.apply"),
+    route("/v1/session/renew/", &[Put], RENEWAL, to!(session::renew)).freely().summary("consul.session.renew"),
     route("/v1/session/info/", &[Get], CLUSTER, to!(session::info)).filtered().one_row(),
     route("/v1/session/node/", &[Get], CLUSTER, to!(session::list_by_node)).filtered(),
     route("/v1/session/list", &[Get], CLUSTER, to!(session::list)).filtered(),
@@ -89,15 +89,15 @@ const LISTED: &[Route] = &[
     route("/v1/status/peers", &[Get], STATUS, to!(status::peers)).one_row().enterprise(Skip),
     route("/v1/snapshot", &[Get, Put], SNAPSHOT, to!(snapshot::serve)).enterprise(Skip).body(BodyKind::Snapshot),
     // etcd-compatible FIFO locks and leader election.
-    route("/mod/v2/lock/", &[Get, Put, Post, Delete], FAIR_LOCK, etcd_modules::lock::serve)
+    route("/mod/v2/lock/", &[Get, Put, Post, Delete], FAIR_LOCK, etcd_modules::lock::serve).once()
         .waiting().params(&[(Put, "ttl"), (Post, "ttl"), (Delete, "ttl")]),
-    route("/mod/v2/leader/", &[Get, Put, Delete], FAIR_LOCK, etcd_modules::leader_election::serve)
+    route("/mod/v2/leader/", &[Get, Put, Delete], FAIR_LOCK, etcd_modules::leader_election::serve).once()
         .waiting().params(&[(Put, "ttl"), (Delete, "ttl")]),
     route("/v1/fair-locks", &[Get], CLUSTER, to!(etcd_modules::list_fair_locks::list)).filtered(),
     // Lictor extension: one blocking query on several keys and prefixes.
     route("/v1/kv-watch", &[Get], ANY_KEY, to!(kv_watch::get)),
     // Lictor extension: the rules that keep the history of keys.
-    route("/v1/kv-retention/", &[Get, Put, Delete], KEY_PREFIX, to!(kv_retention::serve))
+    route("/v1/kv-retention/", &[Get, Put, Delete], KEY_PREFIX, to!(kv_retention::serve)).once()
         .filtered().params(&[(Put, "purge")]),
     // Lictor extension: the number and size of the keys under each prefix.
     route("/v1/kv-usage/", &[Get], KEY_PREFIX, to!(kv_usage::get)).filtered(),
@@ -133,8 +133,8 @@ const LISTED: &[Route] = &[
     route("/v1/agent/service/deregister/", &[Put], LOCAL, to!(agent::deregister_service)),
     route("/v1/agent/service/maintenance/", &[Put], LOCAL, to!(agent::maintenance_service)),
     // Catalog and health.
-    route("/v1/catalog/register", &[Put], CLUSTER, to!(catalog::register)).summary("consul.catalog.register"),
-    route("/v1/catalog/deregister", &[Put], CLUSTER, to!(catalog::deregister)).summary("consul.catalog.deregister"),
+    route("/v1/catalog/register", &[Put], CLUSTER, to!(catalog::register)).once().summary("consul.catalog.register"),
+    route("/v1/catalog/deregister", &[Put], CLUSTER, to!(catalog::deregister)).once().summary("consul.catalog.deregister"),
     route("/v1/catalog/connect/", &[Get], CLUSTER, to!(catalog::connect_service)).discovery().cached(""),
     route("/v1/catalog/datacenters", &[Get], ONE_SERVER, to!(catalog::datacenters)).cached(""),
     route("/v1/catalog/nodes", &[Get], CLUSTER, to!(catalog::nodes)).discovery().enterprise(Partitions),
@@ -155,36 +155,36 @@ const LISTED: &[Route] = &[
     route("/v1/coordinate/datacenters", &[Get], ONE_SERVER, to!(coordinate::datacenters)),
     route("/v1/coordinate/nodes", &[Get], CLUSTER, to!(coordinate::nodes)).filtered().enterprise(Partitions),
     route("/v1/coordinate/node/", &[Get], CLUSTER, to!(coordinate::node)).filtered().enterprise(Partitions),
-    route("/v1/coordinate/update", &[Put], CLUSTER, to!(coordinate::update)),
+    route("/v1/coordinate/update", &[Put], CLUSTER, to!(coordinate::update)).once(),
     // ACLs.
-    route("/v1/acl/bootstrap", &[Put], ACL, to!(acl::bootstrap)),
+    route("/v1/acl/bootstrap", &[Put], ACL, to!(acl::bootstrap)).once(),
     route("/v1/acl/explain", &[Get], ACL, to!(acl::explain)),
     route("/v1/acl/replication", &[Get], ONE_SERVER, to!(acl::replication)),
     route("/v1/acl/policies", &[Get], ACL, to!(acl::policies)),
-    route("/v1/acl/policy", &[Put], ACL, to!(acl::create_policy)),
-    route("/v1/acl/policy/", &[Get, Put, Delete], ACL, to!(acl::policy)),
+    route("/v1/acl/policy", &[Put], ACL, to!(acl::create_policy)).once(),
+    route("/v1/acl/policy/", &[Get, Put, Delete], ACL, to!(acl::policy)).once(),
     route("/v1/acl/policy/name/", &[Get], ACL, to!(acl::policy_by_name)),
     route("/v1/acl/roles", &[Get], ACL, to!(acl::roles)),
-    route("/v1/acl/role", &[Put], ACL, to!(acl::create_role)),
-    route("/v1/acl/role/", &[Get, Put, Delete], ACL, to!(acl::role)),
+    route("/v1/acl/role", &[Put], ACL, to!(acl::create_role)).once(),
+    route("/v1/acl/role/", &[Get, Put, Delete], ACL, to!(acl::role)).once(),
     route("/v1/acl/role/name/", &[Get], ACL, to!(acl::role_by_name)),
     route("/v1/acl/binding-rules", &[Get], ACL, to!(acl::list_binding_rules)),
-    route("/v1/acl/binding-rule", &[Put], ACL, to!(acl::create_binding_rule)),
-    route("/v1/acl/binding-rule/", &[Get, Put, Delete], ACL, to!(acl::binding_rule)),
+    route("/v1/acl/binding-rule", &[Put], ACL, to!(acl::create_binding_rule)).once(),
+    route("/v1/acl/binding-rule/", &[Get, Put, Delete], ACL, to!(acl::binding_rule)).once(),
     route("/v1/acl/auth-methods", &[Get], ACL, to!(acl::list_auth_methods)),
-    route("/v1/acl/auth-method", &[Put], ACL, to!(acl::create_auth_method)),
-    route("/v1/acl/auth-method/", &[Get, Put, Delete], ACL, to!(acl::auth_method)),
-    route("/v1/acl/login", &[Post], ACL, to!(acl::login)),
-    route("/v1/acl/logout", &[Post], ACL, to!(acl::logout)),
+    route("/v1/acl/auth-method", &[Put], ACL, to!(acl::create_auth_method)).once(),
+    route("/v1/acl/auth-method/", &[Get, Put, Delete], ACL, to!(acl::auth_method)).once(),
+    route("/v1/acl/login", &[Post], ACL, to!(acl::login)).once(),
+    route("/v1/acl/logout", &[Post], ACL, to!(acl::logout)).removal(Post, || Reply::bool(true)),
     route("/v1/acl/oidc/auth-url", &[Post], ACL, to!(acl::oidc_auth_url)),
     route("/v1/acl/oidc/callback", &[Post], ACL, to!(acl::oidc_callback)),
     route("/v1/acl/tokens", &[Get], TOKEN, to!(acl::tokens)),
-    route("/v1/acl/token", &[Put], TOKEN, to!(acl::create_token)),
+    route("/v1/acl/token", &[Put], TOKEN, to!(acl::create_token)).once(),
     route("/v1/acl/token/self", &[Get], TOKEN, to!(acl::token_self)),
-    route("/v1/acl/token/", &[Get, Put, Delete], TOKEN, to!(acl::token)),
+    route("/v1/acl/token/", &[Get, Put, Delete], TOKEN, to!(acl::token)).removal(Delete, || Reply::bool(true)),
     route("/v1/acl/templated-policies", &[Get], ACL, to!(acl::templates)),
     route("/v1/acl/templated-policy/name/", &[Get], ACL, to!(acl::template)),
-    route("/v1/acl/templated-policy/preview/", &[Post], ACL, to!(acl::preview)),
+    route("/v1/acl/templated-policy/preview/", &[Post], ACL, to!(acl::preview)).freely(),
     // Operator endpoints.
     route("/v1/operator/raft/configuration", &[Get], CLUSTER, to!(operator::configuration)).enterprise(Skip),
     route("/v1/operator/raft/transfer-leader", &[Post], CLUSTER, to!(operator::transfer_leader)).enterprise(Partitions),
@@ -194,16 +194,16 @@ const LISTED: &[Route] = &[
         .enterprise(Skip).body(BodyKind::AutopilotConfig),
     route("/v1/operator/autopilot/health", &[Get], CLUSTER, to!(operator::health)).enterprise(Skip),
     route("/v1/operator/autopilot/state", &[Get], CLUSTER, to!(operator::state)).enterprise(Skip),
-    route("/v1/operator/backup", &[Get, Put], CLUSTER, to!(operator::backup)),
+    route("/v1/operator/backup", &[Get, Put], CLUSTER, to!(operator::backup)).freely(),
     route("/v1/operator/security", &[Get], CLUSTER, to!(operator::security)),
     route("/v1/operator/usage", &[Get], CLUSTER, to!(operator_usage::usage)),
     route("/v1/operator/values", &[Get], ANY_KEY, to!(operator::values)).filtered(),
     route("/v1/operator/version", &[Get], CLUSTER, to!(operator::version)),
-    route("/v1/operator/adopt", &[Put], ANY_KEY, to!(session::adopt)),
+    route("/v1/operator/adopt", &[Put], ANY_KEY, to!(session::adopt)).once(),
     // Prepared queries.
-    route("/v1/query", &[Get, Post], CLUSTER, to!(prepared_query::collection))
+    route("/v1/query", &[Get, Post], CLUSTER, to!(prepared_query::collection)).once()
         .filtered().max_stale(MaxStale::Bounded).enterprise(Skip).summary("consul.prepared-query.apply"),
-    route("/v1/query/", &[Get, Put, Delete], CLUSTER, to!(prepared_query::item))
+    route("/v1/query/", &[Get, Put, Delete], CLUSTER, to!(prepared_query::item)).removal(Delete, Reply::empty_json)
         .filtered().max_stale(MaxStale::Bounded).cached("/execute").enterprise(Skip).summary("consul.prepared-query.apply"),
     // Service mesh, peering, and Consul's internal endpoints.
     unsupported("/v1/config", &[Put]),
@@ -222,7 +222,7 @@ const LISTED: &[Route] = &[
     unsupported("/v1/peering/establish", &[Post]),
     unsupported("/v1/peering/", &[Get, Delete]),
     unsupported("/v1/peerings", &[Get]),
-    route("/v1/internal/acl/authorize", &[Post], CLUSTER, to!(acl::authorize)),
+    route("/v1/internal/acl/authorize", &[Post], CLUSTER, to!(acl::authorize)).freely(),
     unsupported("/v1/internal/federation-states", &[Get]),
     unsupported("/v1/internal/federation-states/mesh-gateways", &[Get]),
     unsupported("/v1/internal/federation-state/", &[Get]),
@@ -373,6 +373,8 @@ const fn route(
         may_wait: false,
         reads_one_row: false,
         write_params: &[],
+        repeat: Repeat::Never,
+        removal_reply: None,
         max_stale: MaxStale::Unbounded,
         cached_suffix: None,
         enterprise: EnterpriseCheck::All,
@@ -404,6 +406,27 @@ impl Route {
         Self {
             always_writes: true,
             ..self
+        }
+    }
+
+    const fn once(self) -> Self {
+        Self {
+            repeat: Repeat::Once,
+            ..self
+        }
+    }
+
+    const fn freely(self) -> Self {
+        Self {
+            repeat: Repeat::Freely,
+            ..self
+        }
+    }
+
+    const fn removal(self, verb: Verb, reply: fn() -> Reply) -> Self {
+        Self {
+            removal_reply: Some((verb, reply)),
+            ..self.once()
         }
     }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use lictor_node::{ProposeError, ReadMeta};
+use lictor_node::{ProposeError, ReadMeta, RequestWrite};
 use lictor_proto::limits::TXN_OPS_MAX;
 use lictor_proto::{Command, v1};
 use lictor_state::{ApplyError, CachePolicy, Outcome, State, TxnError, TxnOutcome, TxnResult};
@@ -46,6 +46,7 @@ pub(crate) async fn apply(mut ctx: RequestContext) -> Result<Reply, ApiError> {
             .await?;
         write(&ctx, request).await
     } else {
+        RequestWrite::mark_read_only();
         ctx.admit(RateClass::Read)?;
         read(&ctx, request).await
     }

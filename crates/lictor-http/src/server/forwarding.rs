@@ -1,7 +1,7 @@
 //! Decides which requests a client agent passes to `lictor-proxy`, and divides its capacity by token.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use hyper::body::{Body as _, Incoming};
@@ -9,9 +9,11 @@ use hyper::header::{HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode, Version};
 use lictor_http_transport::UnreadBody;
-use lictor_node::{Consistency, Node};
+use lictor_node::{Consistency, Node, OutgoingWrite};
 use lictor_proto::go_compat;
-use lictor_proxy::{ForwardError, ForwardedRead, Guard, Proxy, RequestClass};
+use lictor_proxy::{
+    BodyBudget, ForwardError, ForwardedRequest, ForwardedWrite, Guard, Proxy, ReplayBody, RequestClass,
+};
 
 use super::last_results::{CachedRead, LastResults, TokenDigest};
 use super::list_bases::{ListBases, ListRequest};
@@ -23,7 +25,7 @@ use crate::request::context::{self, ParsedHeaders, Verb};
 use crate::request::query_string::Query;
 use crate::request::rate_limit::X_ABOVE_RPC_RATE;
 use crate::request::read_options;
-use crate::request::route::{LIST_PARAMS, Route, RunsOn};
+use crate::request::route::{LIST_PARAMS, Repeat, Route, RunsOn};
 use crate::response::body::Body;
 use crate::response::error::ApiError;
 use crate::response::quota::{CallerId, Quota};
@@ -41,6 +43,7 @@ pub(crate) struct Upstream {
     pub(super) proxy: Proxy,
     pub(super) bases: Arc<ListBases>,
     pub(super) last_results: Arc<LastResults>,
+    bodies: BodyBudget,
     /// The forwarded requests in flight, by request class and token.
     quotas: [Quota; RequestClass::ALL.len()],
 }
@@ -59,7 +62,8 @@ impl Upstream {
         Self {
             bases,
             last_results,
-            proxy: Proxy::new(node.clone(), Arc::clone(&api.forwarding)),
+            proxy: Proxy::new(node.destination(), Arc::clone(&api.forwarding)),
+            bodies: BodyBudget::default(),
             quotas: Default::default(),
         }
     }
@@ -82,7 +86,7 @@ impl Upstream {
         api: &Arc<ApiState>,
         route: &'static Route,
         verb: Verb,
-        mut parts: Parts,
+        parts: Parts,
         body: Incoming,
     ) -> BoxFuture<'static, Response<Body>> {
         let (this, api) = (Arc::clone(self), Arc::clone(api));
@@ -91,23 +95,24 @@ impl Upstream {
         let caller = RequestAuthorizer::new(&api.acl, || context::token(query, &parts.headers));
         let token = self.last_results.token_of(&parts);
         if verb != Verb::Get {
-            if route.policy.rate.is_left_to_handler(verb, query) && api.admit_rate(false, None).is_err() {
-                parts
-                    .headers
-                    .insert(X_ABOVE_RPC_RATE, HeaderValue::from_static("1"));
-            }
-            let body = UnreadBody::new(body, &parts.headers);
+            let write = self.to_write(&api, route, verb, parts, body);
             return Box::pin(async move {
                 let response = match this.admit(&api, class, &caller).await {
-                    Ok(guard) => this.proxy.write(class, parts, body, guard).await,
+                    Ok(guard) => this.proxy.write(class, write, guard).await,
                     Err(error) => Err(error),
                 };
-                this.client_response(&api, route, token, response.map(passed_through))
+                this.client_response(
+                    &api,
+                    route,
+                    token,
+                    response.map(|(response, _)| passed_through(response)),
+                )
             });
         }
+
         let is_cached = route.is_cached(parts.uri.path().as_bytes(), query);
         let is_stale = is_cached || matches!(read_options::consistency(query), Ok(Consistency::Stale));
-        let request = ForwardedRead::new(&parts, requested_wait(query), is_stale);
+        let request = ForwardedRequest::new(&parts, requested_wait(query), is_stale);
         if !reads_one_row(route, query) && !event_stream::is_requested(&parts.headers) {
             let target = query.canonical_target(parts.uri.path().as_bytes());
             let secret = context::token(query, &parts.headers);
@@ -144,13 +149,42 @@ impl Upstream {
         })
     }
 
+    fn to_write(
+        &self,
+        api: &ApiState,
+        route: &Route,
+        verb: Verb,
+        mut parts: Parts,
+        body: Incoming,
+    ) -> ForwardedWrite {
+        let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
+        let repeat = route.repeat(query);
+        if route.policy.rate.is_left_to_handler(verb, query) && api.admit_rate(false, None).is_err() {
+            parts
+                .headers
+                .insert(X_ABOVE_RPC_RATE, HeaderValue::from_static("1"));
+        }
+        let budget = (repeat != Repeat::Never).then(|| self.bodies.clone());
+        ForwardedWrite {
+            body: ReplayBody::new(UnreadBody::new(body, &parts.headers), budget),
+            write: match repeat {
+                Repeat::Never => OutgoingWrite::at_most_once(),
+                Repeat::Once => OutgoingWrite::exactly_once(),
+                Repeat::Freely => OutgoingWrite::idempotent(),
+            },
+            arrived: Instant::now(),
+            progress: parts.extensions.remove(),
+            request: lictor_proxy::write_request(parts),
+        }
+    }
+
     /// Forwards a read with `?cached`, and serves its last result if no server responds.
     fn read_cached(
         self: Arc<Self>,
         api: Arc<ApiState>,
         route: &'static Route,
         read: CachedRead,
-        forwarded: (RequestClass, ForwardedRead, ListRequest, RequestAuthorizer),
+        forwarded: (RequestClass, ForwardedRequest, ListRequest, RequestAuthorizer),
     ) -> BoxFuture<'static, Response<Body>> {
         let inputs = (Arc::clone(&self), Arc::clone(&api), forwarded);
         let forward = move || {
@@ -177,12 +211,7 @@ impl Upstream {
         let response = match (response, token) {
             (Ok(response), Some(token)) => self.last_results.watch_for_denial(*token, response),
             (Ok(response), None) => response,
-            (Err(error), _) => error_response(match error {
-                ForwardError::Busy => ApiError::too_many("forwarded requests", error.to_string()),
-                ForwardError::Stopping => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
-                ForwardError::BodyAborted => body::unexpected_eof(route.body),
-                ForwardError::Failed(reason) => ApiError::internal(reason),
-            }),
+            (Err(error), _) => error_response(to_api_error(route, &error)),
         };
         with_agent_headers(api, response)
     }
@@ -193,16 +222,18 @@ impl Upstream {
         &self,
         api: &ApiState,
         class: RequestClass,
-        mut request: ForwardedRead,
+        mut request: ForwardedRequest,
         list: ListRequest,
         caller: &RequestAuthorizer,
     ) -> Result<Response<Body>, ForwardError> {
         let base = HeaderValue::try_from(self.bases.base_of(list.query).simple().to_string());
-        request.set_extra_header(base.ok().map(|base| (X_BASE, base)));
+        if let Ok(base) = base {
+            request.set_header(X_BASE, base);
+        }
         loop {
             let guard = self.admit(api, class, caller).await?;
             let response = self.proxy.read(class, &request, guard).await?;
-            if request.set_extra_header(None).is_none() {
+            if !request.remove_header(&X_BASE) {
                 return Ok(passed_through(response));
             }
             // Box this future to keep that of a waiting query small.
@@ -245,7 +276,7 @@ impl Upstream {
 }
 
 /// Classifies a request as small, large or blocking. Each class is forwarded on its own pooled connections.
-fn classify(route: &Route, verb: Verb, parts: &Parts, body_len: Option<u64>) -> RequestClass {
+pub(super) fn classify(route: &Route, verb: Verb, parts: &Parts, body_len: Option<u64>) -> RequestClass {
     if request_dispatch::is_potentially_blocking(&parts.uri) || event_stream::is_requested(&parts.headers) {
         return RequestClass::Blocking;
     }
@@ -265,16 +296,25 @@ fn reads_one_row(route: &Route, query: Query<'_>) -> bool {
     route.reads_one_row && !query.has("history") && !LIST_PARAMS.iter().any(|name| query.has(name))
 }
 
-fn passed_through(response: Response<lictor_proxy::Body>) -> Response<Body> {
+pub(super) fn to_api_error(route: &Route, error: &ForwardError) -> ApiError {
+    match error {
+        ForwardError::Busy => ApiError::too_many("forwarded requests", error.to_string()),
+        ForwardError::Stopping => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+        ForwardError::BodyAborted => body::unexpected_eof(route.body),
+        ForwardError::Failed(_) | ForwardError::OutcomeUnknown(_) => ApiError::internal(error.to_string()),
+    }
+}
+
+pub(super) fn passed_through(response: Response<lictor_proxy::Body>) -> Response<Body> {
     response.map(Body::Forwarded)
 }
 
-fn error_response(error: ApiError) -> Response<Body> {
+pub(super) fn error_response(error: ApiError) -> Response<Body> {
     (error.into_reply()).into_response(HeaderMap::new(), AclPolicyHeader::Allow, &HeaderMap::new())
 }
 
 /// Adds the operator-configured headers to a response for this agent's client.
-fn with_agent_headers(api: &ApiState, mut response: Response<Body>) -> Response<Body> {
+pub(super) fn with_agent_headers(api: &ApiState, mut response: Response<Body>) -> Response<Body> {
     for (name, value) in &*api.options().response_headers {
         response
             .headers_mut()
@@ -288,7 +328,7 @@ fn with_agent_headers(api: &ApiState, mut response: Response<Body>) -> Response<
 }
 
 /// Returns the query's `?wait`, if it is valid and positive.
-fn requested_wait(query: Query<'_>) -> Option<Duration> {
+pub(super) fn requested_wait(query: Query<'_>) -> Option<Duration> {
     let nanos = go_compat::parse_duration(&query.non_empty("wait")?).ok()?;
     u64::try_from(nanos)
         .ok()

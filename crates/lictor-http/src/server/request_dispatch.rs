@@ -21,7 +21,9 @@ use lictor_telemetry::request_trace;
 use super::Server;
 use super::admission;
 use super::audit;
+use super::diversion::{self, Diversion, Diverter};
 use super::forwarding::Upstream;
+use super::repeated_writes;
 use super::request_defaults::{self, Hold};
 use super::request_log;
 use super::request_timing::{self, Trace};
@@ -45,9 +47,11 @@ use crate::routes::{kv, raft_kv_demo};
 pub(crate) enum ResponseFuture {
     /// The response is already available. It is taken on the first poll.
     Ready(Option<Response<Body>>),
-    /// A running handler, with the settings needed to turn its reply into a response.
+    /// A running handler, with the settings needed to turn its reply into a response. It becomes [`Self::Forwarded`] if it
+    /// has a [`Diversion`] and this server lags.
     Handler(
         HandlerFuture,
+        Option<Box<Diversion>>,
         BodyFormat,
         AclPolicyHeader,
         Arc<HeaderMap>,
@@ -76,6 +80,12 @@ impl Future for ResponseFuture {
     type Output = Response<Body>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if let Self::Handler(handler, diversion, ..) = &mut *self
+            && let Some(forwarded) = Diversion::poll(diversion, handler, cx)
+            && let Self::Handler(.., cors_headers, trace) = std::mem::replace(&mut *self, Self::Ready(None))
+        {
+            *self = Self::Forwarded(forwarded, cors_headers, trace);
+        }
         match &mut *self {
             Self::Ready(response) => match response.take() {
                 Some(response) => Poll::Ready(response),
@@ -89,8 +99,11 @@ impl Future for ResponseFuture {
                 }
                 response
             }),
-            Self::Handler(future, format, policy, configured, cors_headers, trace) => {
+            Self::Handler(future, diversion, format, policy, configured, cors_headers, trace) => {
                 let polled = trace.enter(|| future.as_mut().poll(cx));
+                if let (Poll::Pending, Some(diversion)) = (&polled, diversion) {
+                    diversion.after_poll(cx);
+                }
                 polled.map(|result| {
                     let reply = result.unwrap_or_else(ApiError::into_reply);
                     let write_index = trace.write_index(&reply);
@@ -122,6 +135,8 @@ struct RequestTiming {
 
 /// Handles one request, with audit logging and debug logging if they are enabled.
 pub(crate) fn call(server: &Arc<Server>, request: Request<Incoming>, caller: &Caller) -> ResponseFuture {
+    let original = diversion::original_caller(caller, request.headers());
+    let caller = original.as_ref().unwrap_or(caller);
     let handle = |request| match &server.api.audit {
         Some(audit) => audit::call(audit, server, request, caller),
         None => call_unaudited(server, request, caller),
@@ -270,10 +285,7 @@ fn dispatch(
     }
     let ctx = context(api, route, verb, param, &parts, body).sent_by(caller, &parts.headers);
     // The handler must not retain `parts`, because they keep hyper's read buffer allocated.
-    if is_stream {
-        return start_event_stream(ctx, &parts.headers, timing);
-    }
-    start_handler(ctx, Hold::of(api, route, &parts, caller), timing)
+    start_handler(&server.diverter, ctx, parts, is_stream, timing)
 }
 
 /// Fills in the token and the consistency mode that this agent's configuration gives to a request without them.
@@ -309,18 +321,46 @@ fn unclean_path_reply(parts: &Parts) -> Option<Reply> {
     Some(redirect(&parts.method, &path::cleaned(path)?, query))
 }
 
-/// Starts the route's handler.
-fn start_handler(ctx: RequestContext, hold: Hold, timing: &RequestTiming) -> ResponseFuture {
+/// Starts the route's handler, or serves its read as a stream of server-sent events.
+fn start_handler(
+    diverter: &Arc<Diverter>,
+    mut ctx: RequestContext,
+    parts: Parts,
+    is_stream: bool,
+    timing: &RequestTiming,
+) -> ResponseFuture {
     let api = Arc::clone(&ctx.api);
+    let (hold, can_divert) = (
+        Hold::of(&api, ctx.route, &parts, &ctx.caller),
+        Diverter::accepts(&ctx),
+    );
+    let write = match repeated_writes::identify(&ctx, &parts, can_divert) {
+        Ok(write) => write,
+        Err(rejection) => return api_response(&api, rejection.into_reply(), parts.headers),
+    };
+    let diversion = can_divert
+        .then(|| diverter.copy(&mut ctx, &parts, hold, write.clone()))
+        .flatten();
     let format = ctx.body_format();
     let configured = Arc::clone(&api.options().response_headers);
     let trace = Trace::local(&api, timing.labels, timing.started, ctx.shared_target());
-    let is_expensive = ctx.verb == Verb::Get && kv_extensions::is_expensive_read(ctx.query());
-    let mut future = hold.apply(run(ctx));
-    if is_expensive {
-        future = Box::pin(offload(Arc::clone(&api), future));
-    }
-    ResponseFuture::Handler(future, format, api.policy_header(), configured, None, trace)
+    let future: HandlerFuture = match write {
+        Some(write) => hold.apply(repeated_writes::run(ctx, write, run)),
+        None if is_stream => Box::pin(event_stream::serve(ctx, event_stream::last_id(&parts.headers))),
+        None if ctx.verb == Verb::Get && kv_extensions::is_expensive_read(ctx.query()) => {
+            Box::pin(offload(Arc::clone(&api), hold.apply(run(ctx))))
+        }
+        None => hold.apply(run(ctx)),
+    };
+    ResponseFuture::Handler(
+        future,
+        diversion,
+        format,
+        api.policy_header(),
+        configured,
+        None,
+        trace,
+    )
 }
 
 /// Runs the route's handler, wrapped in ACL enforcement if ACLs are enabled.
@@ -397,15 +437,6 @@ pub(crate) fn is_potentially_blocking(uri: &Uri) -> bool {
         || matches!(route_table::find(uri.path().as_bytes()), RouteMatch::Route(route, _) if route.may_wait)
 }
 
-/// Serves a read as a stream of server-sent events.
-fn start_event_stream(ctx: RequestContext, headers: &HeaderMap, timing: &RequestTiming) -> ResponseFuture {
-    let (format, policy) = (ctx.body_format(), ctx.api.policy_header());
-    let configured = Arc::clone(&ctx.api.options().response_headers);
-    let trace = Trace::local(&ctx.api, timing.labels, timing.started, ctx.shared_target());
-    let future = Box::pin(event_stream::serve(ctx, event_stream::last_id(headers)));
-    ResponseFuture::Handler(future, format, policy, configured, None, trace)
-}
-
 /// Dispatches a request to the compatibility API for clients of Raft-KV-Demo, another Raft-based KV store.
 fn dispatch_demo(
     api: &Arc<ApiState>,
@@ -427,7 +458,15 @@ fn dispatch_demo(
     let configured = Arc::clone(&api.options().response_headers);
     let trace = Trace::local(api, timing.labels, timing.started, ctx.shared_target());
     let future = Hold::of(api, route, parts, caller).apply(run(ctx));
-    ResponseFuture::Handler(future, format, AclPolicyHeader::Omit, configured, None, trace)
+    ResponseFuture::Handler(
+        future,
+        None,
+        format,
+        AclPolicyHeader::Omit,
+        configured,
+        None,
+        trace,
+    )
 }
 
 fn api_response(api: &ApiState, reply: Reply, reuse: HeaderMap) -> ResponseFuture {

@@ -23,7 +23,7 @@ impl Service for Server {
     }
 
     fn needs_progress(&self) -> bool {
-        self.upstream.is_some()
+        self.upstream.is_some() || self.api.node.can_divert()
     }
 
     fn may_block(uri: &Uri) -> bool {

@@ -94,6 +94,7 @@ fn agent(may_exchange_keys: bool) -> Caller {
     Caller::Agent {
         node: "web-1".into(),
         may_exchange_keys,
+        peer: lictor_node::TunnelPeer::Agent,
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use lictor_core::{
     AgentHeartbeats, ClusterMembership, MonitoredNodes, ProposeError, UNREGISTERED_AGENTS_MAX,
 };
+use lictor_proto::RaftId;
 use lictor_proto::v1::{AgentAlive, AgentAliveBatch, AgentAliveBatchReply, AgentAliveReply};
 use lictor_state::State;
 use lictor_telemetry::Counter;
@@ -18,6 +19,7 @@ use prost::Message;
 
 use crate::client_agent::server_connection::spread;
 use crate::published_state::Replica;
+use crate::transport::leader_forwarding::RetryPolicy;
 use crate::transport::{Transport, rpc_kind};
 
 /// Timeout for relaying heartbeats to the leader. A large cluster adds the time for which its leader can be slow.
@@ -95,11 +97,11 @@ impl HeartbeatRelay {
     /// Passes a report about a client agent to the leader, at once or with the next batch. Returns the leader's decision,
     /// or `None` if the leader did not record the report.
     pub(crate) async fn relay(&self, alive: AgentAlive) -> Option<AgentAliveReply> {
-        if self.replica.raft_status.is_serving() {
+        if self.is_leader() {
             return self.handle_alive(alive).ok();
         }
         let connected = &self.replica.connected_agents;
-        if self.replica.leader().is_none() {
+        if self.leader().is_none() {
             connected.unconfirm([&*alive.node]);
         }
         match connected.defer(alive) {
@@ -108,11 +110,20 @@ impl HeartbeatRelay {
         }
     }
 
+    /// Returns the leader. A server whose Raft thread has stalled knows a newer one only from its probes.
+    fn leader(&self) -> Option<RaftId> {
+        self.replica.lags_behind().or_else(|| self.replica.leader())
+    }
+
+    fn is_leader(&self) -> bool {
+        self.leader() == Some(self.replica.me)
+    }
+
     async fn send_batch(&self, heartbeats: &[AgentAlive]) {
         let batch = AgentAliveBatch {
             heartbeats: heartbeats.to_vec(),
         };
-        let reply = if self.replica.raft_status.is_serving() {
+        let reply = if self.is_leader() {
             self.handle_batch(batch).ok()
         } else {
             self.call_leader(rpc_kind::AGENT_ALIVE_BATCH, &batch).await
@@ -129,13 +140,14 @@ impl HeartbeatRelay {
 
     async fn call_leader<R: Message + Default>(&self, kind: u16, request: &impl Message) -> Option<R> {
         let agents = u32::try_from(self.replica.connections.agents()).unwrap_or(u32::MAX);
-        let (leader, deadline) = (
-            self.replica.leader()?,
-            Instant::now() + RELAY_TIMEOUT + spread(agents),
+        let (leader, deadline) = (self.leader()?, Instant::now() + RELAY_TIMEOUT + spread(agents));
+        let response = self.transport.call_leader(
+            leader,
+            kind,
+            request.encode_to_vec().into(),
+            RetryPolicy::Idempotent,
+            deadline,
         );
-        let response = self
-            .transport
-            .call_leader(leader, kind, request.encode_to_vec().into(), deadline);
         response.await.ok()
     }
 

@@ -11,6 +11,7 @@
 //! A client agent has no Raft log and no replicated state. Its local state contains only its own node, as of
 //! the last heartbeat response, so that anti-entropy can determine which registrations are missing.
 
+mod proposals;
 mod server_search;
 
 use std::collections::BTreeMap;
@@ -21,16 +22,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
-use lictor_core::{AGENT_ALIVE_WITHIN, ProposeError, address};
-use lictor_peer::{
-    AdmitError, BulkStream, ClusterId, Handler, NotSentReason, Peers, RawStream, RemotePeer, RpcError,
-    SecurityError,
-};
-use lictor_proto::v1::{
-    AgentHeartbeat, AgentHeartbeatReply, AgentProposal, NodeRow, ResolveTokenReply, ServerRow,
-};
-use lictor_proto::{Command, LogIndex, RaftId, Term};
-use lictor_state::{Dirty, Effects, Outcome, State};
+use lictor_core::{AGENT_ALIVE_WITHIN, address};
+use lictor_peer::{AdmitError, BulkStream, ClusterId, Handler, Peers, RemotePeer, RpcError, SecurityError};
+use lictor_proto::v1::{AgentHeartbeat, AgentHeartbeatReply, NodeRow, ResolveTokenReply, ServerRow};
+use lictor_proto::{LogIndex, RaftId};
+use lictor_state::{Dirty, State};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{Notify, watch};
@@ -46,7 +42,6 @@ use crate::membership::join_addresses::JoinAddresses;
 use crate::membership::join_command::join_each_address;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::{leader_reply, rpc_kind};
-use crate::write::forward::decode_write_reply;
 pub(super) use server_search::spread;
 use server_search::{Candidate, Previous, SearchState, random_up_to, search_while_suspect};
 
@@ -59,6 +54,9 @@ const MISSED_HEARTBEATS_MAX: u32 = 2;
 /// Number of consecutive heartbeats that the upstream server fails to relay to the leader, after which the
 /// agent looks for a server that has a leader.
 const UNRELAYED_HEARTBEATS_MAX: u32 = 3;
+/// Number of consecutive heartbeats at which the upstream server lags, after which the agent looks for one that does not.
+/// Until then, the server forwards the agent's requests to the leader.
+const LAGGING_HEARTBEATS_MAX: u32 = 2;
 /// How long after the last heartbeat that reached the leader the agent considers the leader lost. The actual
 /// loss follows that heartbeat by half an interval on average.
 const LEADER_CONTACT_TIMEOUT: Duration = RPC_HOLD_TIMEOUT.saturating_add(Duration::from_millis(500));
@@ -247,10 +245,10 @@ impl Upstream {
         self.servers.lock().values().cloned().collect()
     }
 
-    /// Returns a counter that increases whenever this client agent's primary key or certificate changes. A
-    /// connection opened at an earlier value was authenticated with the old one.
-    pub(crate) fn key_generation(&self) -> u64 {
-        self.peers.key_epoch()
+    /// Returns a recent committed index if `server` is the upstream server, and applies a repeated write only once.
+    pub(crate) fn writes_since(&self, server: RaftId) -> Option<LogIndex> {
+        let since = self.search.lock().writes_since;
+        since.filter(|_| self.current_server() == Some(server))
     }
 
     /// Waits until this client agent disconnects from the server whose Raft ID is passed as `known`. Returns
@@ -306,10 +304,8 @@ impl Upstream {
         }
     }
 
-    /// Opens a tunnel to the HTTP API of the upstream server, and returns it with that server's Raft ID.
-    /// Waits if the agent currently has no upstream server. Fails without waiting if the agent has never
-    /// known a server.
-    pub(crate) async fn open_tunnel(&self) -> Result<(RaftId, RawStream), NotSentReason> {
+    /// Returns the upstream server. Waits if there is none at present, unless the agent has never known a server.
+    pub(crate) async fn wait_for_server(&self) -> Option<RaftId> {
         let wait = if self.servers.lock().is_empty() {
             Duration::ZERO
         } else {
@@ -317,33 +313,7 @@ impl Upstream {
         };
         let mut current = self.current.subscribe();
         let found = tokio::time::timeout(wait, current.wait_for(Option::is_some)).await;
-        let found = found.ok().and_then(Result::ok).and_then(|server| *server);
-        let unknown = || NotSentReason::Unreachable(self.explain_missing_server());
-        let server = found.ok_or_else(unknown)?;
-        let address = self.peers.address_of(server).unwrap_or_default();
-        let opened = tokio::select! {
-            opened = self.peers.open_bulk_stream(server, rpc_kind::AGENT_TUNNEL, &[]) => opened,
-            () = self.server_changed(server) => return Err(NotSentReason::Timeout),
-        };
-        match opened {
-            Ok(stream) => {
-                let mut stream = stream.into_raw();
-                // A server closes the stream if this agent is over its stream limit, so wait for its first
-                // bytes before sending a request.
-                match tokio::time::timeout(HEARTBEAT_TIMEOUT, stream.wait_for_data()).await {
-                    Ok(Ok(())) => Ok((server, stream)),
-                    Ok(Err(_)) => Err(NotSentReason::Unreachable(format!(
-                        "the server at {address} closed the new connection; if it is at its connection limit, raise its \
-                         open file limit"
-                    ))),
-                    Err(_) => Err(NotSentReason::Timeout),
-                }
-            }
-            Err(error) => {
-                self.report_server_failure(server);
-                Err(error)
-            }
-        }
+        *found.ok()?.ok()?
     }
 
     /// Reports a failure of `server`. If it is still the upstream server, the agent looks for another one.
@@ -472,14 +442,14 @@ impl Upstream {
                     );
                     last_warning = None;
                     let responses = self.search.lock().responses;
-                    replacement = match self.send_heartbeats(server).await {
+                    replacement = match Box::pin(self.send_heartbeats(server)).await {
                         Departure::Rebalance(candidate) => Some(candidate),
                         Departure::Failure(reason, candidate) => {
                             tracing::warn!(
                                 server = self.servers.lock().get(&server.0).map(|row| row.name.clone()),
                                 server_id = %server,
                                 reason,
-                                "upstream server is unreachable or has no leader; looking for another server"
+                                "upstream server is unreachable, lags or has no leader; looking for another server"
                             );
                             candidate
                         }
@@ -535,7 +505,7 @@ impl Upstream {
     /// election no server is better.
     async fn send_heartbeats(&self, server: RaftId) -> Departure {
         let (mut misses, mut unrelayed) = (0, 0);
-        let suspect = Notify::new();
+        let (suspect, lagging) = (Notify::new(), watch::Sender::new(0));
         let heartbeats = async {
             while misses < MISSED_HEARTBEATS_MAX {
                 let sent = Instant::now();
@@ -549,6 +519,7 @@ impl Upstream {
                     }
                     misses = 0;
                     unrelayed = if reply.leader_notified { 0 } else { unrelayed + 1 };
+                    lagging.send_modify(|count| *count = if reply.is_lagging { *count + 1 } else { 0 });
                     self.handle_heartbeat_reply(reply, sent).await;
                     HEARTBEAT_INTERVAL
                 } else {
@@ -581,6 +552,9 @@ impl Upstream {
             reason = heartbeats => Departure::Failure(reason, None),
             candidate = search => {
                 Departure::Failure("heartbeats reach the leader only through another server", Some(candidate))
+            }
+            candidate = self.find_current_server(server, &lagging) => {
+                Departure::Failure("the server lags behind the leader", Some(candidate))
             }
             candidate = self.find_better_server(server) => Departure::Rebalance(candidate),
         }
@@ -631,6 +605,29 @@ impl Upstream {
                     return candidate;
                 }
             }
+        }
+    }
+
+    /// Waits until the upstream server has lagged for a while, and another server does not. `lagging` counts the consecutive
+    /// heartbeats at which it lagged.
+    async fn find_current_server(&self, upstream: RaftId, lagging: &watch::Sender<u32>) -> Candidate {
+        let mut lagging = lagging.subscribe();
+        loop {
+            // The waits cannot fail, because the caller keeps the sender.
+            let _ = lagging.wait_for(|count| *count >= LAGGING_HEARTBEATS_MAX).await;
+            let spread = self.search.lock().spread();
+            tokio::time::sleep(random_up_to(2 * spread)).await;
+            for server in self
+                .ranked_servers()
+                .iter()
+                .filter(|server| server.raft_id != upstream.0)
+            {
+                let is_lagging = *lagging.borrow() > 0;
+                if is_lagging && let Some(candidate) = self.probe_caught_up(&address(server)).await {
+                    return candidate;
+                }
+            }
+            let _ = lagging.changed().await;
         }
     }
 
@@ -774,62 +771,5 @@ impl Upstream {
             // register them again.
             self.replica.watches.wake(&[Dirty::All]);
         }
-    }
-
-    /// Proposes a command through the upstream server, authorized by `token`, and waits until that server has
-    /// applied it.
-    pub(crate) async fn propose(&self, command: &Command, token: &str) -> Result<Outcome, ProposeError> {
-        let entry = Bytes::from(command.clone().to_entry_bytes());
-        if !Command::fits_in_entry(entry.len()) {
-            return Err(ProposeError::TooLarge(entry.len()));
-        }
-        let token = token.to_owned();
-        let body = Bytes::from(AgentProposal { token, entry }.encode_to_vec());
-        let deadline = Instant::now() + RPC_HOLD_TIMEOUT;
-        let mut current = self.current.subscribe();
-        loop {
-            if *self.has_left.borrow() {
-                return Err(ProposeError::Stopping);
-            }
-            let server = *current.borrow_and_update();
-            if let Some(server) = server {
-                let call = self
-                    .peers
-                    .call(server, rpc_kind::AGENT_PROPOSE, body.clone(), deadline);
-                match call.await {
-                    Ok(body) => match leader_reply::decode(body).and_then(decode_write_reply) {
-                        Err(ProposeError::NoLeader) => {}
-                        Ok((applied, _, outcome)) => {
-                            self.apply_locally(applied.index, command);
-                            return Ok(outcome);
-                        }
-                        Err(error) => return Err(error),
-                    },
-                    Err(RpcError::NotSent(_)) => {}
-                    Err(RpcError::OutcomeUnknown(_)) => return Err(ProposeError::OutcomeUnknown),
-                }
-            }
-            if Instant::now() >= deadline {
-                return Err(ProposeError::NoLeader);
-            }
-            let pause = if server.is_some() {
-                RETRY_PAUSE
-            } else {
-                RPC_HOLD_TIMEOUT
-            };
-            let left = deadline.saturating_duration_since(Instant::now());
-            // Pause before retrying the proposal. A change of upstream server ends the pause early.
-            let _ = tokio::time::timeout(pause.min(left), current.changed()).await;
-        }
-    }
-
-    /// Applies a committed command to the local state, so that it is visible before the next heartbeat.
-    fn apply_locally(&self, applied: LogIndex, command: &Command) {
-        let mut local_node = self.local_node.lock();
-        let at = applied.max(local_node.state.applied().0);
-        local_node
-            .state
-            .apply(at, Term(0), command, &mut Effects::default());
-        self.replica.view.store(Arc::new(local_node.state.clone()));
     }
 }

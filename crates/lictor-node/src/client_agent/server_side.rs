@@ -14,12 +14,12 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use lictor_core::{HEALTH_CHECK, ProposeError, client_agents, leave_command};
-use lictor_peer::{BulkStream, ConnectionClass, Identity, Peers, RawStream, RemotePeer};
+use lictor_peer::{BulkStream, ConnectionClass, Identity, Peers, RawStream, RemotePeer, Role};
 use lictor_proto::v1::{
     AclPolicyRow, AclTokenRow, AgentAlive, AgentAliveReply, AgentHeartbeat, AgentHeartbeatReply,
     AgentProposal, CheckRow, DnsLookup, NodeRow, NodeRows, Register, ResolveTokenReply, ServiceRow,
 };
-use lictor_proto::{Command, HostPort};
+use lictor_proto::{Command, HostPort, LogIndex};
 use lictor_state::{Outcome, State};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -35,6 +35,7 @@ use crate::published_state::Replica;
 use crate::read::{Consistency, Reads};
 use crate::transport::{Transport, leader_reply, rpc_kind};
 use crate::write::Proposer;
+use crate::write::identity::{RequestWrite, WriteIdentity};
 
 /// Maximum number of departed client agents that are kept for the member list.
 const LEFT_MAX: usize = 256;
@@ -79,10 +80,23 @@ pub struct Tunnel {
     pub agent: Arc<str>,
     /// Whether the agent has proved a cluster key, or this server has none to protect.
     pub may_exchange_keys: bool,
+    /// The kind of process that has opened the tunnel.
+    pub peer: TunnelPeer,
     /// The HTTP/2 connection, on which the agent is the client.
     pub stream: RawStream,
     /// Must be held while the stream is served, so that the stream counts against the agent's stream limit.
     pub open: oneshot::Sender<()>,
+}
+
+/// The kind of process that forwards requests over a [`Tunnel`]. It determines which of their headers a server trusts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum TunnelPeer {
+    /// A client agent of release 0.1.0. It passes on all headers of its clients' writes, so any of them may be forged.
+    OldAgent,
+    /// A client agent that sets the identities of writes itself.
+    Agent,
+    /// A server that lags. It also names the client agent from which it has a request.
+    Server,
 }
 
 impl fmt::Debug for AgentRegistry {
@@ -124,11 +138,12 @@ impl AgentRegistry {
 
     /// Passes a client agent's tunnel, which carries its HTTP API requests, to the HTTP server and waits
     /// until the tunnel is closed.
-    async fn serve_tunnel(&self, agent: &str, may_exchange_keys: bool, stream: RawStream) {
+    async fn serve_tunnel(&self, agent: &str, may_exchange_keys: bool, peer: TunnelPeer, stream: RawStream) {
         let (open, closed) = oneshot::channel::<()>();
         let tunnel = Tunnel {
             agent: agent.into(),
             may_exchange_keys,
+            peer,
             stream,
             open,
         };
@@ -248,11 +263,16 @@ impl AgentService {
         let agent = &remote.identity;
         let may_exchange_keys =
             remote.has_cluster_key || self.transport.peers().and_then(Peers::keys).is_none();
-        if self.ownership(agent).is_ok() {
-            self.registry
-                .serve_tunnel(&agent.name, may_exchange_keys, stream.into_raw())
-                .await;
-        }
+        let is_member = self.replica.membership().name(agent.raft_id) == Some(&*agent.name);
+        let peer = match remote.max_cluster_version {
+            2.. if is_member && remote.role == Role::Server => TunnelPeer::Server,
+            _ if self.ownership(agent).is_err() => return,
+            2.. => TunnelPeer::Agent,
+            _ => TunnelPeer::OldAgent,
+        };
+        self.registry
+            .serve_tunnel(&agent.name, may_exchange_keys, peer, stream.into_raw())
+            .await;
     }
 
     fn ownership(&self, agent: &Identity) -> Result<Ownership, Conflict> {
@@ -464,6 +484,8 @@ impl AgentService {
             leader_notified: decision.is_some(),
             agents: u32::try_from(agents).unwrap_or(u32::MAX),
             is_full: api.open >= api.limit,
+            writes_since: self.replica.writes_since().map(|since| since.0),
+            is_lagging: self.replica.lags_behind().is_some(),
             duplicate_address: decision
                 .filter(|decision| decision.has_duplicate)
                 .unwrap_or_default()
@@ -486,9 +508,15 @@ impl AgentService {
 
     /// Proposes a client agent's catalog update, forwarding it to the leader if necessary.
     pub(crate) async fn handle_agent_proposal(&self, agent: &RemotePeer, proposal: AgentProposal) -> Bytes {
-        self.proposer
-            .encode_write_reply(self.propose(agent, proposal).await, 0)
-            .await
+        let identity = proposal.nonce[..].try_into().ok().map(|nonce| WriteIdentity {
+            nonce,
+            since: LogIndex(proposal.since),
+            sent_at: LogIndex(proposal.since),
+            attempt: proposal.is_repeat.into(),
+        });
+        let write = RequestWrite::new(identity, &proposal.token, false);
+        let result = write.scope(self.propose(agent, proposal)).await;
+        self.proposer.encode_write_reply(result, 0).await
     }
 
     /// Returns the part of a client agent's command that the token with this secret permits.

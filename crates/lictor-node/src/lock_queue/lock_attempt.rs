@@ -15,14 +15,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_core::ProposeError;
+use lictor_core::{AttemptEnd, ProposeError, WriteAttempts};
 use lictor_proto::limits::LOCK_WAITER_TTL;
 use lictor_proto::v1::{EvictQueueEntries, FairLockAcquire, KvLock, KvLockEnqueue};
-use lictor_proto::{Command, LogIndex, SessionId};
+use lictor_proto::{Command, LogIndex, SessionId, WriteId};
 use lictor_state::{ApplyError, KvWriteDetails, Outcome, QueueOutcome, State, WatchScope};
 use lictor_watch::{TooManyWaiters, Topic, Waiter};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use uuid::Uuid;
 
 use crate::clock::now;
 use crate::lock_queue::LockQueues;
@@ -30,7 +30,9 @@ use crate::lock_queue::waiters::has_queue_entry;
 use crate::published_state::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT};
 use crate::read::Consistency;
 use crate::write::Precondition;
+use crate::write::identity::{QueueAttempt, RequestWrite};
 use crate::write::pending_proposals::ResultDetail;
+use crate::write::repetition::Write;
 
 /// How long an API client that gives up on a fair (FIFO) lock waits for its lock queue entry to be removed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -77,21 +79,39 @@ impl LockQueues {
         lock_request: LockRequest,
     ) -> Result<LockAttempt, ProposeError> {
         let (sender, receiver) = oneshot::channel();
-        let queues = Arc::clone(self);
+        let (queues, request) = (Arc::clone(self), RequestWrite::take());
+        let identity = request
+            .as_ref()
+            .map_or_else(|| Some(QueueAttempt::only()), |request| request.queue_attempt());
+        let identity = identity.ok_or(ProposeError::OutcomeUnknown)?;
+        let attempts = request.as_ref().map(|request| request.attempts());
+        if attempts.is_some_and(|attempts| attempts.lock().start(self.replica.writes_since()).is_none()) {
+            return Err(ProposeError::NoLeader);
+        }
         // Propose from a task that outlives the HTTP request. A command that was sent takes effect even if
         // the client disconnects. The task must then remove the lock queue entry that the command created.
         self.transport.spawn(async move {
             queues
-                .enqueue_lock_request(precondition.as_deref(), lock_request, sender)
+                .enqueue_lock_request(precondition.as_deref(), lock_request, identity, sender)
                 .await;
         });
-        receiver.await.unwrap_or(Err(ProposeError::Stopping))
+        let result = receiver.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
+        if let Some(attempts) = attempts {
+            attempts.lock().finish(match &result {
+                Ok(_) => AttemptEnd::Completed,
+                Err(ProposeError::OutcomeUnknown) => AttemptEnd::Lost,
+                Err(ProposeError::NoLeader | ProposeError::Stopping) => AttemptEnd::Declined,
+                Err(_) => AttemptEnd::Refused,
+            });
+        }
+        result
     }
 
     async fn enqueue_lock_request(
         self: &Arc<Self>,
         precondition: Option<&Precondition<'_>>,
         lock_request: LockRequest,
+        identity: QueueAttempt,
         sender: oneshot::Sender<Result<LockAttempt, ProposeError>>,
     ) {
         let (name, session, ttl_ms) = match &lock_request {
@@ -101,7 +121,7 @@ impl LockQueues {
                 (&lock.key, Some(lock.session.clone()), ttl_ms)
             }
         };
-        let request = Bytes::copy_from_slice(Uuid::new_v4().as_bytes());
+        let request = Bytes::copy_from_slice(&identity.id.0);
         // Track the request ID before proposing, because the apply stage may grant the lock before the
         // proposal returns.
         self.waiters.track_request(request.clone());
@@ -119,6 +139,7 @@ impl LockQueues {
         let command = match lock_request {
             LockRequest::Fair(enter) => Command::FairLockAcquire(FairLockAcquire {
                 request_id: request,
+                earlier_request_ids: identity.earlier_ids,
                 ..enter
             }),
             LockRequest::Key(lock) => {
@@ -126,13 +147,16 @@ impl LockQueues {
                 Command::KvLockEnqueue(KvLockEnqueue {
                     lock,
                     request_id: request,
+                    earlier_request_ids: identity.earlier_ids,
                 })
             }
         };
-        let outcome = match self
-            .propose_until_known(precondition, &command, || sender.is_closed())
-            .await
-        {
+        let attempts = Mutex::new(identity.attempts);
+        let is_cancelled = || sender.is_closed();
+        let sent = self
+            .propose_until_known(identity.id, &attempts, precondition, &command, &is_cancelled)
+            .await;
+        let outcome = match sent {
             Err(ProposeError::OutcomeUnknown) => attempt.granted().ok_or(ProposeError::OutcomeUnknown),
             outcome => outcome,
         };
@@ -155,34 +179,48 @@ impl LockQueues {
         let _ = sender.send(Ok(attempt));
     }
 
-    /// Proposes an idempotent command and retries while its outcome is unknown.
+    /// Proposes a request to join a lock queue, until the client has disconnected.
     ///
-    /// Retries stop once the client has disconnected. The client may have sent a newer request through
-    /// another server, and a retry would overwrite its TTL or value.
+    /// Below cluster version 2, the write has no identity. It is then repeated as a new one, which the state machine
+    /// recognizes by its request ID.
     async fn propose_until_known(
         &self,
+        id: WriteId,
+        attempts: &Mutex<WriteAttempts>,
         precondition: Option<&Precondition<'_>>,
         command: &Command,
-        is_cancelled: impl Fn() -> bool,
+        is_cancelled: &(dyn Fn() -> bool + Sync),
     ) -> Result<Outcome, ProposeError> {
-        let (is_cancelled, since) = (&is_cancelled, now());
-        let propose = |leader, deadline| async move {
-            self.proposer.recheck(precondition, since).await?;
-            if is_cancelled() {
-                return Err(ProposeError::Stopping);
-            }
-            self.proposer
-                .propose_at(leader, command, ResultDetail::Plain, deadline)
-                .await
+        let write = || Write {
+            id,
+            attempts,
+            command: Some(command),
+            detail: ResultDetail::Plain,
+            precondition,
+            is_cancelled,
+            awaits_local_apply: false,
         };
+        let has_identity = attempts.lock().is_relayed() || self.replica.writes_since().is_some();
         let deadline = now() + RPC_HOLD_TIMEOUT;
-        let mut result = self.transport.retry_on_leader(propose).await;
-        while matches!(result, Err(ProposeError::OutcomeUnknown)) && now() < deadline && !is_cancelled() {
+        let mut result = self.proposer.send(write()).await;
+        while matches!(result, Err(ProposeError::OutcomeUnknown))
+            && !has_identity
+            && now() < deadline
+            && !is_cancelled()
+        {
             tokio::time::sleep(LEADER_RETRY_DELAY).await;
+            *attempts.lock() = WriteAttempts::default();
+            let checked = match precondition {
+                Some(holds) => self.proposer.check(holds).await,
+                None => Ok(()),
+            };
+            if checked.is_err() {
+                break;
+            }
             // Even if the retry is rejected, the first attempt may have been committed.
             result = self
-                .transport
-                .retry_on_leader(propose)
+                .proposer
+                .send(write())
                 .await
                 .or(Err(ProposeError::OutcomeUnknown));
         }

@@ -11,6 +11,7 @@ use prost::Message as _;
 
 use crate::clock::now;
 use crate::lock_queue::LockQueues;
+use crate::transport::leader_forwarding::RetryPolicy;
 use crate::transport::rpc_kind;
 
 /// Timeout for the RPC that reports to the leader which lock queue entries have HTTP requests waiting on this
@@ -92,9 +93,13 @@ impl LockQueues {
             return Some(Vec::new());
         }
         let body = report.encode_to_vec().into();
-        let reply = self
-            .transport
-            .call_leader(leader, rpc_kind::WAITER_REPORT, body, now() + REPORT_TIMEOUT);
+        let reply = self.transport.call_leader(
+            leader,
+            rpc_kind::WAITER_REPORT,
+            body,
+            RetryPolicy::Idempotent,
+            now() + REPORT_TIMEOUT,
+        );
         reply.await.ok().map(|reply: WaiterReportReply| reply.evicted)
     }
 

@@ -21,7 +21,7 @@ use crate::published_state::RPC_HOLD_TIMEOUT;
 use crate::transport::leader_forwarding::RetryPolicy;
 use crate::transport::rpc_kind;
 use crate::write::Precondition;
-use crate::write::pending_proposals::{ProposalClass, ResultDetail};
+use crate::write::pending_proposals::ProposalClass;
 
 /// Timeout for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -194,7 +194,7 @@ impl Members {
         let changes = vec![MemberChange::AddVoter(self.replica.me)];
         let (context, class) = (context.encode_to_vec(), ProposalClass::Internal);
         let event = |id| Input::ChangeMembers { id, changes, context }.into();
-        match self.proposer.submit(class, 0, ResultDetail::Plain, event).await {
+        match self.proposer.submit(class, 0, None, event).await {
             Ok(outcome) => Ok(matches!(outcome, Outcome::Bool(true))),
             // Report `NoLeader`, because that error makes the caller retry.
             Err(ProposeError::ChangePending) => Err(ProposeError::NoLeader),

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_core::ProposeError;
-use lictor_peer::{Certificates, Handler, NotSentReason, Peers, RawStream};
+use lictor_peer::{Certificates, Handler, Peers};
+use lictor_proto::LogIndex;
 use lictor_proto::v1::{DnsLookup, DnsLookupReply, NodeRow};
-use lictor_proto::{LogIndex, RaftId};
 use tokio::sync::mpsc;
 
+use crate::client_agent::destination::Destination;
 use crate::client_agent::dns_lookup;
 use crate::client_agent::enrollment::EnrollmentOptions;
 use crate::client_agent::server_connection::{RejectAllHandler, Upstream, UpstreamError};
@@ -44,28 +45,15 @@ impl Node {
         peers
     }
 
-    /// Returns a counter that increases whenever this client agent's primary key or certificate changes. A
-    /// connection opened at an earlier value was authenticated with the old one.
-    pub fn key_generation(&self) -> u64 {
+    /// Returns the server to which this node forwards HTTP requests: a client agent's upstream server, or a server's leader.
+    pub fn destination(&self) -> Destination {
+        let Subsystems {
+            replica, transport, ..
+        } = &**self.subsystems();
         self.inner
             .upstream
             .get()
-            .map_or(0, |upstream| upstream.key_generation())
-    }
-
-    /// Waits until this client agent disconnects from the server whose Raft ID is passed as `known`. Returns
-    /// immediately if that server is not the current upstream server.
-    pub async fn upstream_changed(&self, known: RaftId) {
-        match self.inner.upstream.get() {
-            Some(upstream) => upstream.server_changed(known).await,
-            None => std::future::pending().await,
-        }
-    }
-
-    /// Returns the ID of the cluster that this client agent has joined. It changes when the agent follows a
-    /// recovery from quorum loss. Returns `None` on a server.
-    pub fn upstream_cluster(&self) -> Option<uuid::Uuid> {
-        Some(self.inner.upstream.get()?.cluster()?.0)
+            .map_or_else(|| Destination::leader(replica, transport), Destination::upstream)
     }
 
     /// Waits until this client agent has tried all known servers without success. Returns immediately if that
@@ -77,44 +65,12 @@ impl Node {
         }
     }
 
-    /// Returns the error text for a request that this client agent cannot forward for lack of an upstream server.
-    pub fn explain_missing_server(&self) -> String {
-        self.inner
-            .upstream
-            .get()
-            .map(|upstream| upstream.explain_missing_server())
-            .unwrap_or_default()
-    }
-
     /// Waits until this client agent's heartbeats have not reached the leader for about seven seconds, whether
     /// for lack of a leader or of a server. Returns immediately while that is so. Never returns on a server.
     pub async fn leader_contact_lost(&self) {
         match self.inner.upstream.get() {
             Some(upstream) => upstream.leader_contact_lost().await,
             None => std::future::pending().await,
-        }
-    }
-
-    /// Opens a tunnel to the HTTP API of the upstream server, and returns it with that server's Raft ID.
-    /// Waits if the agent currently has no upstream server. Fails without waiting if the agent has never
-    /// known a server.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if no server is available before the timeout or the stream cannot be opened.
-    pub async fn open_tunnel(&self) -> Result<(RaftId, RawStream), NotSentReason> {
-        self.inner
-            .upstream
-            .get()
-            .ok_or(NotSentReason::UnknownPeer)?
-            .open_tunnel()
-            .await
-    }
-
-    /// Reports a failure of `server`. If it is still the upstream server, the agent looks for another one.
-    pub fn report_server_failure(&self, server: RaftId) {
-        if let Some(upstream) = self.inner.upstream.get() {
-            upstream.report_server_failure(server);
         }
     }
 

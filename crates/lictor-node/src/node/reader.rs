@@ -13,7 +13,7 @@ use lictor_proto::v1::{
     ValueHealth,
 };
 use lictor_proto::{LogIndex, RaftId, SessionId};
-use lictor_state::{KvRow, State, ValueError};
+use lictor_state::{KvRow, Outcome, State, ValueError};
 use lictor_telemetry::MetricsEncoder;
 use lictor_watch::Registry;
 use tokio::sync::broadcast;
@@ -27,6 +27,7 @@ use crate::metrics::entry_timings::EntryTimings;
 use crate::metrics_export;
 use crate::node::Inner;
 use crate::node_identity::Identity;
+use crate::published_state::lag::LagSignal;
 use crate::published_state::{Replica, Status};
 use crate::read::{Consistency, ReadError, ReadMeta};
 use crate::snapshot::backup_log_stream::{LogTail, LogUnavailable};
@@ -96,6 +97,28 @@ impl NodeReader {
     /// Waits until [`Self::leader`] differs from `known`.
     pub async fn leader_changed(&self, known: Option<RaftId>) {
         self.replica().leader_changed(known).await;
+    }
+
+    /// Returns whether this server has other members, and a cluster version at which it can pass requests to the leader.
+    pub fn can_divert(&self) -> bool {
+        let replica = self.replica();
+        !self.is_client() && !replica.raft_status.is_sole_voter() && replica.writes_since().is_some()
+    }
+
+    /// Returns whether this server trails the leader by more than about half a second.
+    pub fn is_lagging(&self) -> bool {
+        self.replica().lags_behind().is_some()
+    }
+
+    /// Returns a future that completes once this server lags. It is already complete while [`Self::is_lagging`] holds.
+    pub fn lag_signal(&self) -> LagSignal {
+        self.replica().lag_signal()
+    }
+
+    /// Returns the outcome of an earlier attempt of the current request, if the request has proposed no command itself
+    /// and the leader remembers one.
+    pub async fn remembered_outcome(&self) -> Option<Outcome> {
+        self.subsystems().proposer.remembered_outcome().await
     }
 
     /// Returns the current Raft status of this server.

@@ -11,9 +11,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lictor_core::{ClusterMembership, Event, LeadershipEpoch, WriteSet};
-use lictor_proto::{Command, LogIndex, RaftId, Term};
+use lictor_proto::v1::Entry;
+use lictor_proto::{Command, DecodeError, LogIndex, RaftId, Term, WriteId};
 use lictor_raft::{CommittedEntry, ConfChangeAck, Input, LogPosition, Membership, ProposalId};
-use lictor_state::{Dirty, Effects, Outcome, State};
+use lictor_state::{ApplyError, Dirty, Effects, Outcome, State};
+use prost::Message as _;
 
 use crate::lock_queue::LockQueues;
 use crate::mailbox::Mailbox;
@@ -31,7 +33,7 @@ use crate::state_hash_check::ConsistencyChecker;
 use crate::subsystem_wiring::Subsystems;
 use crate::transport::Transport;
 use crate::write::Proposer;
-use crate::write::pending_proposals::{ProposalResult, ResultDetail};
+use crate::write::pending_proposals::ProposalResult;
 
 /// Maximum number of log entries applied before the new state is made visible to readers, so that a huge
 /// batch does not delay the results of its first entries.
@@ -44,6 +46,8 @@ const GARBAGE_ROWS: usize = 10_000;
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 /// Interval at which a blocked restore checks whether the server is shutting down.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+const DECODE_FAILED: &str = "failed to decode committed Raft log entry";
 
 /// A work item for the apply stage.
 #[derive(Debug)]
@@ -93,6 +97,8 @@ pub(crate) struct ApplyWorker {
     membership: Arc<ClusterMembership>,
     effects: Effects,
     results: Vec<(ProposalId, LogIndex, ProposalResult)>,
+    /// The outcomes of the unpublished entries that have a write ID.
+    identified: Vec<(WriteId, LogIndex, Outcome)>,
     /// Start time and first log index of the batch that is being applied and is not yet visible to readers.
     batch_start: Option<(Instant, LogIndex)>,
     /// Size of the log entries applied since the last write to the checkpoint.
@@ -136,6 +142,7 @@ impl ApplyWorker {
             membership,
             effects,
             results,
+            identified: Vec::new(),
             batch_start: None,
             log_bytes: 0,
             reported,
@@ -178,6 +185,7 @@ impl ApplyWorker {
                     self.membership = Arc::new(*membership);
                     // Raft is notified only once the checkpoint has persisted the snapshot.
                     self.reported = position.index;
+                    self.proposer.recent.lock().skip_to(position.index);
                     self.install(
                         state.installed(position.index),
                         InstallSource::RaftSnapshot(position),
@@ -199,8 +207,7 @@ impl ApplyWorker {
         } = committed;
         self.start_batch(index, proposal.is_some());
         self.log_bytes += ENTRY_OVERHEAD_BYTES + data.len();
-        let detail = proposal.map_or(ResultDetail::Plain, |id| self.proposer.pending.detail_of(id));
-        let outcome = self.apply_command(index, term, data, detail);
+        let outcome = self.apply_entry(index, term, data);
         if let Some(id) = proposal.filter(|_| !self.is_aborted) {
             self.results.push((id, index, Ok(outcome)));
         }
@@ -232,12 +239,24 @@ impl ApplyWorker {
         metrics.slow.record_apply(duration, to, first.0, applied.0);
     }
 
-    fn apply_command(&mut self, index: LogIndex, term: Term, data: Bytes, detail: ResultDetail) -> Outcome {
+    fn apply_entry(&mut self, index: LogIndex, term: Term, data: Bytes) -> Outcome {
         if data.is_empty() {
             self.state.apply_empty(index, term);
             return Outcome::Bool(true);
         }
-        match Command::from_entry_bytes(data) {
+        let entry =
+            Entry::decode(data).unwrap_or_else(|error| fatal(DECODE_FAILED, &DecodeError::from(error)));
+        let write_id = WriteId::from_slice(&entry.write_id);
+        let outcome = self.apply_command(index, term, entry);
+        if let Some(id) = write_id.filter(|_| !self.is_aborted) {
+            self.identified.push((id, index, outcome.clone()));
+        }
+        outcome
+    }
+
+    fn apply_command(&mut self, index: LogIndex, term: Term, entry: Entry) -> Outcome {
+        let is_explained = entry.is_explained;
+        match Command::from_entry(entry) {
             Ok(Some(Command::Restore(restore))) => self.restore(index, term, &restore.sha256),
             Ok(Some(Command::ComputeStateHash(_))) => {
                 self.state.apply_empty(index, term);
@@ -249,9 +268,20 @@ impl ApplyWorker {
             Ok(Some(command)) => {
                 self.replica.metrics.record_command(&command);
                 let outcome = self.state.apply(index, term, &command, &mut self.effects);
-                match detail {
-                    ResultDetail::Plain => outcome,
-                    ResultDetail::Explained => self.state.explain(&command, outcome),
+                // An attempt that this one supersedes may still be on its way, and must then have no effect.
+                for earlier in command
+                    .earlier_request_ids()
+                    .iter()
+                    .filter_map(|id| WriteId::from_slice(id))
+                {
+                    let superseded = ApplyError::Other("a later attempt has superseded this one".to_owned());
+                    self.identified
+                        .push((earlier, index, Outcome::Failed(superseded)));
+                }
+                if is_explained {
+                    self.state.explain(&command, outcome)
+                } else {
+                    outcome
                 }
             }
             Ok(None) => {
@@ -262,7 +292,7 @@ impl ApplyWorker {
                 self.state.apply_empty(index, term);
                 Outcome::Bool(true)
             }
-            Err(error) => fatal("failed to decode committed Raft log entry", &error),
+            Err(error) => fatal(DECODE_FAILED, &error),
         }
     }
 
@@ -287,6 +317,10 @@ impl ApplyWorker {
         if old.kv_len() > self.state.kv_len() + GARBAGE_ROWS {
             self.send_to_checkpoint(CheckpointWork::Drop(old), 1);
         }
+        // A repeated write gets its result only once its entry is visible, and before its claim ends.
+        self.proposer
+            .recent
+            .record(&mut self.identified, self.replica.clock.elapsed());
         self.replica.raft_status.set_applied(applied.0);
         self.finish_batch(applied.0);
         // Wake blocking queries before delivering the results of writes, because the queries have waited

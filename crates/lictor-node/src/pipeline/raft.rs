@@ -133,6 +133,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             .filter(|_| started >= self.record_acks_at)
         {
             self.record_acks_at = started + ACK_RECORD_INTERVAL;
+            subsystems.proposer.recent.lock().trim(context.now);
             if read_watermark.update_acknowledged(raft.acked_positions(), subsystems.replica.me) {
                 // Wake the checkpoint thread to persist the acknowledged positions. The push fails only if
                 // that thread has work queued and will wake anyway.
@@ -156,7 +157,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
     fn reject_remaining(&self, events: &mut Vec<Event>) {
         self.subsystems.replica.inbox.drain(events, Some(Instant::now()));
         for event in events.drain(..) {
-            if let Event::Propose(Proposal { id, .. })
+            if let Event::Propose(_, Proposal { id, .. })
             | Event::ProposeInTerm(_, Proposal { id, .. })
             | Event::ChangeMembers(id, ..)
             | Event::Raft(Input::ChangeMembers { id, .. }) = event

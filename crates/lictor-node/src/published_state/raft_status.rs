@@ -23,8 +23,8 @@ pub(crate) struct Stopped;
 #[derive(Debug)]
 pub(crate) struct RaftStatus {
     role: watch::Sender<Role>,
-    /// Whether the role is [`Role::Leader`]. Cached for the hot path of each request.
-    is_serving: AtomicBool,
+    /// The term while the role is [`Role::Leader`], and otherwise 0. Cached for the hot path of each request.
+    serving_term: AtomicU64,
     /// Whether the pipeline has been built, so that the Raft thread will process its mailbox.
     is_started: AtomicBool,
     /// The code of the [`DiskStatus`] that limits proposals: this server's, or a quorum's if that is worse.
@@ -99,7 +99,7 @@ impl RaftStatus {
     pub(crate) fn new() -> Self {
         Self {
             role: watch::Sender::new(Role::NoLeader),
-            is_serving: AtomicBool::new(false),
+            serving_term: AtomicU64::new(0),
             is_started: AtomicBool::new(false),
             disk_status: AtomicU8::new(DiskStatus::Ok.code()),
             diverged: AtomicBool::new(false),
@@ -121,7 +121,12 @@ impl RaftStatus {
 
     /// Returns whether this server is the leader and has applied an entry of its term.
     pub(crate) fn is_serving(&self) -> bool {
-        self.is_serving.load(Ordering::Acquire)
+        self.serving_term().is_some()
+    }
+
+    /// Returns the term in which this server is the leader, once it has applied an entry of that term.
+    pub(crate) fn serving_term(&self) -> Option<Term> {
+        Some(Term(self.serving_term.load(Ordering::Acquire))).filter(|term| term.0 > 0)
     }
 
     /// Records that the pipeline has been built.
@@ -175,7 +180,12 @@ impl RaftStatus {
             let changes = *now != next && *now != Role::Stopping;
             if changes {
                 *now = next;
-                self.is_serving.store(next == Role::Leader, Ordering::Release);
+                let term = if next == Role::Leader {
+                    self.term().0.max(1)
+                } else {
+                    0
+                };
+                self.serving_term.store(term, Ordering::Release);
             }
             changes
         });

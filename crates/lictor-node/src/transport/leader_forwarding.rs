@@ -14,7 +14,8 @@ use crate::clock::now;
 use crate::published_state::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT, hold_timeout};
 use crate::transport::{Transport, leader_reply};
 
-/// How long to wait for the old leader's response after a leader change, if the old leader is unreachable.
+/// How long a request that cannot be repeated waits for the old leader's response after a leader change, if the old
+/// leader is unreachable.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(200);
 /// How long to wait for the old leader's response if it is still reachable. Within this time, the old leader
 /// either learns the outcome of its last entries from the new leader or gives up.
@@ -26,7 +27,7 @@ const ALIVE_WITHIN: Duration = Duration::from_millis(700);
 /// How to handle a request that was sent but got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetryPolicy {
-    /// The request is safe to repeat, so it is retried.
+    /// The request is safe to repeat, so it is retried as soon as the leader changes.
     Idempotent,
     /// The request is not retried and fails with [`ProposeError::OutcomeUnknown`].
     AtMostOnce,
@@ -68,7 +69,7 @@ impl Transport {
                 return local().await;
             };
             match self
-                .call_leader(leader, kind, request.encode_to_vec().into(), deadline)
+                .call_leader(leader, kind, request.encode_to_vec().into(), retry, deadline)
                 .await
             {
                 Err(ProposeError::OutcomeUnknown) if retry == RetryPolicy::Idempotent => {
@@ -87,6 +88,7 @@ impl Transport {
         leader: RaftId,
         kind: u16,
         body: Bytes,
+        retry: RetryPolicy,
         deadline: Instant,
     ) -> Result<R, ProposeError> {
         let link = self.link.get().ok_or(ProposeError::NoLeader)?;
@@ -98,13 +100,21 @@ impl Transport {
                 Err(RpcError::OutcomeUnknown(_)) => Err(ProposeError::OutcomeUnknown),
             },
             // A deposed or stalled leader may never respond, so fail now instead of waiting for the deadline.
-            () = self.old_leader_timed_out(leader) => Err(ProposeError::OutcomeUnknown),
+            () = self.old_leader_timed_out(leader, retry) => Err(ProposeError::OutcomeUnknown),
         }
     }
 
     /// Waits until `leader` is no longer the leader and its grace period for responding has passed.
-    async fn old_leader_timed_out(&self, leader: RaftId) {
+    async fn old_leader_timed_out(&self, leader: RaftId, retry: RetryPolicy) {
+        // A server whose Raft thread has stalled may call a leader that only the probes have named.
+        let known = self.replica.leader();
+        if known != Some(leader) && self.replica.lags_behind() == Some(leader) {
+            self.replica.leader_changed(known).await;
+        }
         self.replica.leader_changed(Some(leader)).await;
+        if retry == RetryPolicy::Idempotent {
+            return;
+        }
         let since = now();
         loop {
             tokio::time::sleep(OLD_LEADER_GRACE).await;
@@ -128,40 +138,52 @@ impl Transport {
     where
         AttemptFuture: Future<Output = Result<T, ProposeError>>,
     {
-        // A removed server fails immediately: its request could be committed, but it would never see the
-        // entry applied.
-        let removed = self.replica.was_removed();
-        let (started, wait) = (now(), if removed { Duration::ZERO } else { hold_timeout() });
-        // A short hold timeout must not turn a slow commit into an unknown outcome.
-        let deadline = started + if removed { wait } else { wait.max(RPC_HOLD_TIMEOUT) };
-        let mut search = LeaderSearch {
-            roles: self.replica.raft_status.subscribe_role(),
-            deadline: started + wait,
-            tried: removed,
-        };
+        let mut search = self.search_leader();
         loop {
             let leader = search.next().await?;
-            match attempt(leader, deadline).await {
+            match attempt(leader, search.response_deadline).await {
                 Err(ProposeError::NoLeader) => {}
                 done => return done,
             }
         }
     }
+
+    /// Starts the search for a leader that accepts a request. It lasts for the RPC hold timeout.
+    pub(crate) fn search_leader(&self) -> LeaderSearch {
+        // A removed server fails immediately: its request could be committed, but it would never see the
+        // entry applied.
+        let removed = self.replica.was_removed();
+        let (started, wait) = (now(), if removed { Duration::ZERO } else { hold_timeout() });
+        LeaderSearch {
+            roles: self.replica.raft_status.subscribe_role(),
+            deadline: started + wait,
+            // A short hold timeout must not turn a slow commit into an unknown outcome.
+            response_deadline: started + if removed { wait } else { wait.max(RPC_HOLD_TIMEOUT) },
+            tried: removed,
+        }
+    }
 }
 
 /// State of the retry loop that looks for a leader to accept a request.
-struct LeaderSearch {
+pub(crate) struct LeaderSearch {
     roles: watch::Receiver<Role>,
     /// Time at which to stop retrying.
     deadline: Instant,
+    /// Time at which to stop waiting for a response.
+    pub(crate) response_deadline: Instant,
     /// Whether the current leader has just been tried.
     tried: bool,
 }
 
 impl LeaderSearch {
+    /// Continues the search for as long as the sender would have waited for the response that it has lost.
+    pub(crate) fn extend(&mut self) {
+        self.deadline = self.response_deadline;
+    }
+
     /// Returns the leader to try next, or `None` for this server. Waits while there is no leader, and before
     /// returning the same leader again.
-    async fn next(&mut self) -> Result<Option<RaftId>, ProposeError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<RaftId>, ProposeError> {
         loop {
             let leader = match *self.roles.borrow_and_update() {
                 Role::Stopping => return Err(ProposeError::Stopping),

@@ -55,6 +55,7 @@ pub(crate) fn to_refusal(error: &ProposeError) -> Refusal {
         }
         ProposeError::Overloaded => (RefusalKind::Overloaded, "", Vec::new()),
         ProposeError::OutcomeUnknown => (RefusalKind::OutcomeUnknown, "", Vec::new()),
+        ProposeError::Unverifiable => (RefusalKind::Unverifiable, "", Vec::new()),
         ProposeError::Storage(text) => (RefusalKind::Storage, text.as_str(), Vec::new()),
         ProposeError::Refused(text) => (RefusalKind::Refused, text.as_str(), Vec::new()),
         ProposeError::ResultsTooLarge(bytes) => (RefusalKind::ResultsTooLarge, "", vec![*bytes as u64]),
@@ -78,6 +79,7 @@ fn to_error(refusal: Refusal) -> ProposeError {
     match refusal.kind() {
         RefusalKind::NotLeader => ProposeError::NoLeader,
         RefusalKind::Overloaded => ProposeError::Overloaded,
+        RefusalKind::Unverifiable => ProposeError::Unverifiable,
         RefusalKind::Storage => ProposeError::Storage(refusal.text),
         RefusalKind::Refused => ProposeError::Refused(refusal.text),
         RefusalKind::ResultsTooLarge => ProposeError::ResultsTooLarge(numbers.next().unwrap_or_default()),

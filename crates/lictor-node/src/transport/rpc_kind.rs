@@ -11,13 +11,16 @@ use lictor_peer::Role;
 pub(crate) const PROPOSE: u16 = 1;
 /// Forwards a write like `PROPOSE`, and also requests the command's effect or the reason why it failed.
 pub(crate) const PROPOSE_EXPLAINED: u16 = 50;
+/// Forwards a write that its sender may repeat, from cluster version 2 on. Request: `ProposeRequest`. Result:
+/// `ProposeReply`.
+pub(crate) const PROPOSE_ONCE: u16 = 51;
 /// Forwards a session renewal to the leader. Request: `RenewRequest`. Result: `RenewReply`.
 pub(crate) const RENEW_SESSION: u16 = 2;
 /// Stream on which a follower fetches a Raft snapshot from the leader. Header: `SnapshotDescriptor`.
 pub(crate) const RAFT_SNAPSHOT: u16 = 3;
 /// Exchanges addresses and bootstrap records. Request and response: `Hello`.
 pub(crate) const HELLO: u16 = 4;
-/// The leader's periodic probe of a member. The request is empty. Response: `ProbeReply`.
+/// The leader's periodic probe of a member. Request: `ProbeRequest`. Response: `ProbeReply`.
 pub(crate) const PROBE: u16 = 13;
 /// Asks the leader to add or update a member. Request: `Join`. Result: `JoinReply`.
 pub(crate) const JOIN: u16 = 6;
@@ -60,7 +63,7 @@ pub(crate) const AGENT_ALIVE_BATCH: u16 = 87;
 pub(crate) const AGENT_LEAVE: u16 = 63;
 /// Notifies a server that a client agent has left. Request: the agent's `NodeRow`. The response is empty.
 pub(crate) const AGENT_LEFT: u16 = 64;
-/// Unframed stream that carries a client agent's HTTP/2 connection.
+/// Unframed stream that carries the HTTP/2 connection of a client agent, or of a server that lags.
 pub(crate) const AGENT_TUNNEL: u16 = 65;
 /// Resolves an ACL token for a client agent. Request: the token's secret. Response: `ResolveTokenReply`.
 pub(crate) const RESOLVE_TOKEN: u16 = 67;
@@ -110,6 +113,7 @@ enum Callers {
 const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
     (PROPOSE, Channel::Rpc, Callers::Server),
     (PROPOSE_EXPLAINED, Channel::Rpc, Callers::Server),
+    (PROPOSE_ONCE, Channel::Rpc, Callers::Server),
     (RENEW_SESSION, Channel::Rpc, Callers::Server),
     (RAFT_SNAPSHOT, Channel::Stream, Callers::Server),
     (HELLO, Channel::Rpc, Callers::Server),

@@ -1,24 +1,27 @@
 //! Forwards writes from a follower to the leader.
 //!
-//! A write that was sent but got no response is never retried, because its outcome is unknown. The response
-//! carries the leader's applied index, and the follower waits until it has applied that index too. This gives
-//! read-your-writes consistency to clients of the follower.
+//! The response carries the leader's applied index, and the follower waits until it has applied that index too, unless it
+//! lags. The follower's clients therefore see their own writes in stale reads too.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lictor_core::ProposeError;
-use lictor_proto::v1::{OutcomeMessage, ProposeReply, RefusalKind};
-use lictor_proto::{Command, LogIndex, RaftId, Term};
+use lictor_proto::v1::{Entry, OutcomeMessage, ProposeReply, ProposeRequest, RefusalKind};
+use lictor_proto::{Command, LogIndex, RaftId, Term, WriteId};
 use lictor_raft::LogPosition;
 use lictor_state::{Outcome, TxnError, TxnOutcome};
 use lictor_telemetry::request_trace;
+use prost::Message as _;
 
 use crate::clock::now;
+use crate::transport::leader_forwarding::RetryPolicy;
 use crate::transport::{leader_reply, rpc_kind};
-use crate::write::Proposer;
+use crate::write::deduplication::IdentifiedAttempt;
 use crate::write::pending_proposals::ResultDetail;
+use crate::write::repetition::Write;
+use crate::write::{Proposer, to_entry};
 
 /// Maximum size of the transaction results that the leader returns to a follower. It is below the size limit
 /// of an RPC response.
@@ -35,16 +38,22 @@ impl Proposer {
     pub(crate) async fn forward(
         &self,
         leader: RaftId,
-        entry: Bytes,
-        detail: ResultDetail,
+        write: &Write<'_>,
+        command: Option<&Command>,
+        attempt: Option<IdentifiedAttempt>,
         deadline: Instant,
     ) -> Result<Outcome, ProposeError> {
-        let kind = match detail {
-            ResultDetail::Plain => rpc_kind::PROPOSE,
-            ResultDetail::Explained => rpc_kind::PROPOSE_EXPLAINED,
-        };
+        // This server may not have applied the rise of the cluster version that an identity proves.
+        if let (None, Some(command)) = (attempt, command) {
+            self.replica
+                .check_cluster_version(command.min_cluster_version())?;
+        }
+        let (kind, retry, body) = encode_request(command, write.detail, attempt)?;
         let from = Instant::now();
-        let response = self.transport.call_leader(leader, kind, entry, deadline).await;
+        let response = self
+            .transport
+            .call_leader(leader, kind, body, retry, deadline)
+            .await;
         request_trace::add(request_trace::Stage::Forward, from.elapsed());
         let (applied, written, outcome) = decode_write_reply(response?)?;
         request_trace::record_write(written.0);
@@ -52,23 +61,65 @@ impl Proposer {
             Outcome::Queue(_) => deadline.min(now() + LOCK_QUEUE_CATCH_UP_MAX),
             _ => deadline,
         };
-        // The write has succeeded even if this server does not catch up before the deadline.
-        let _ = self.replica.catch_up_to_committed(applied, deadline).await;
+        // The write has succeeded even if this server does not catch up.
+        tokio::select! {
+            biased;
+            _ = self.replica.catch_up_to_committed(applied, deadline) => {}
+            () = async { self.replica.lag_signal().await }, if !write.awaits_local_apply => {}
+        }
         Ok(outcome)
     }
 
-    /// Handles a command that another server sent with [`Self::forward`].
+    /// Handles [`rpc_kind::PROPOSE`] and [`rpc_kind::PROPOSE_EXPLAINED`].
     pub(crate) async fn handle_forwarded(&self, entry: Bytes, detail: ResultDetail) -> Bytes {
-        let Ok(Some(command)) = Command::from_entry_bytes(entry) else {
-            return leader_reply::encode_refusal(
-                RefusalKind::Malformed,
-                "forwarded command is malformed or unknown to this version",
-            );
+        match Command::from_entry_bytes(entry) {
+            Ok(Some(command)) => self.execute_forwarded(Some(command), detail, None).await,
+            _ => malformed(),
+        }
+    }
+
+    /// Handles [`rpc_kind::PROPOSE_ONCE`].
+    pub(crate) async fn handle_identified(&self, request: ProposeRequest) -> Bytes {
+        let ProposeRequest {
+            entry,
+            since,
+            is_repeat,
+        } = request;
+        let entry = entry.unwrap_or_default();
+        let Some(id) = WriteId::from_slice(&entry.write_id) else {
+            return malformed();
         };
+        let detail = if entry.is_explained {
+            ResultDetail::Explained
+        } else {
+            ResultDetail::Plain
+        };
+        let command = match entry.kind {
+            0 => None,
+            _ => match Command::from_entry(entry) {
+                Ok(Some(command)) => Some(command),
+                _ => return malformed(),
+            },
+        };
+        let attempt = IdentifiedAttempt {
+            id,
+            since: LogIndex(since),
+            is_repeat,
+        };
+        self.execute_forwarded(command, detail, Some(attempt)).await
+    }
+
+    async fn execute_forwarded(
+        &self,
+        command: Option<Command>,
+        detail: ResultDetail,
+        attempt: Option<IdentifiedAttempt>,
+    ) -> Bytes {
         // Reject a transaction whose results would be too large to forward, before anything is written. The
         // size is only an estimate: concurrent writes and the transaction's own writes are known only after
         // it has been applied.
-        if let Command::Txn(txn) = &command
+        if let Some(Command::Txn(txn)) = &command
+            && attempt.is_none_or(|attempt| !attempt.is_repeat)
             && self.replica.raft_status.is_serving()
             && let Some(op_index) = self
                 .replica
@@ -79,7 +130,8 @@ impl Proposer {
                 .encode_write_reply(Ok(Outcome::Txn(results_too_large(op_index))), 0)
                 .await;
         }
-        let (result, trace) = request_trace::with_new_trace(self.propose_local(command, detail)).await;
+        let (result, trace) =
+            request_trace::with_new_trace(self.propose_local(command, detail, attempt)).await;
         self.encode_write_reply(result, trace.index).await
     }
 
@@ -125,6 +177,50 @@ impl Proposer {
         };
         message.map_err(|error| ProposeError::ResultsUnavailable(error.to_string()))
     }
+}
+
+/// Returns the RPC that forwards an attempt, how its loss is handled, and its body.
+fn encode_request(
+    command: Option<&Command>,
+    detail: ResultDetail,
+    attempt: Option<IdentifiedAttempt>,
+) -> Result<(u16, RetryPolicy, Bytes), ProposeError> {
+    let entry = match (command, attempt) {
+        (Some(command), None) => command.clone().into_entry(),
+        (Some(command), Some(_)) => to_entry(command.clone(), detail, attempt),
+        (None, Some(attempt)) => Entry {
+            write_id: Bytes::copy_from_slice(&attempt.id.0),
+            ..Entry::default()
+        },
+        (None, None) => return Err(ProposeError::OutcomeUnknown),
+    };
+    if !Command::fits_in_entry(entry.encoded_len()) {
+        return Err(ProposeError::TooLarge(entry.encoded_len()));
+    }
+    let Some(IdentifiedAttempt { since, is_repeat, .. }) = attempt else {
+        let kind = match detail {
+            ResultDetail::Plain => rpc_kind::PROPOSE,
+            ResultDetail::Explained => rpc_kind::PROPOSE_EXPLAINED,
+        };
+        return Ok((kind, RetryPolicy::AtMostOnce, entry.encode_to_vec().into()));
+    };
+    let request = ProposeRequest {
+        entry: Some(entry),
+        since: since.0,
+        is_repeat,
+    };
+    Ok((
+        rpc_kind::PROPOSE_ONCE,
+        RetryPolicy::Idempotent,
+        request.encode_to_vec().into(),
+    ))
+}
+
+fn malformed() -> Bytes {
+    leader_reply::encode_refusal(
+        RefusalKind::Malformed,
+        "forwarded command is malformed or unknown to this version",
+    )
 }
 
 /// Decodes the response to a forwarded command into the responder's applied position, the command's log index

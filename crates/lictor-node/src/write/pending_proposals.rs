@@ -1,7 +1,6 @@
 //! Tracks in-flight proposals and limits their number and total size (backpressure).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use lictor_core::ProposeError;
@@ -13,6 +12,8 @@ use parking_lot::Mutex;
 use slab::Slab;
 use smallvec::SmallVec;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+
+use crate::write::deduplication::Claim;
 
 /// How long a proposal waits for capacity in the proposal queue before it is rejected.
 const BACKPRESSURE_TIMEOUT: Duration = Duration::from_millis(50);
@@ -55,7 +56,7 @@ pub(crate) enum ProposalClass {
 #[derive(Debug)]
 struct Slot {
     sender: oneshot::Sender<IndexedResult>,
-    detail: ResultDetail,
+    _claim: Option<Claim>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -65,9 +66,6 @@ pub(crate) struct PendingProposals {
     slots: Mutex<Slab<Slot>>,
     client_permits: Arc<Semaphore>,
     internal_permits: Arc<Semaphore>,
-    /// Number of proposals since startup that requested [`ResultDetail::Explained`]. While it is 0,
-    /// [`Self::detail_of`] skips the lookup in `slots`.
-    explained_count: AtomicU64,
     rejected: Counter,
 }
 
@@ -77,7 +75,6 @@ impl PendingProposals {
             slots: Mutex::new(Slab::new()),
             client_permits: Arc::new(Semaphore::new(LIMIT_ENTRIES)),
             internal_permits: Arc::new(Semaphore::new(INTERNAL_LIMIT_ENTRIES)),
-            explained_count: AtomicU64::new(0),
             rejected: Counter::new(),
         }
     }
@@ -130,33 +127,20 @@ impl PendingProposals {
         }
     }
 
-    /// Registers a proposal. Returns its ID and the receiver of its result.
+    /// Registers a proposal. Returns its ID and the receiver of its result. `claim` lasts until that result is known,
+    /// even if the caller stops waiting for it.
     pub(crate) fn register(
         &self,
         permit: OwnedSemaphorePermit,
-        detail: ResultDetail,
+        claim: Option<Claim>,
     ) -> (ProposalId, oneshot::Receiver<IndexedResult>) {
         let (sender, receiver) = oneshot::channel();
-        if detail == ResultDetail::Explained {
-            self.explained_count.fetch_add(1, Ordering::Relaxed);
-        }
         let key = self.slots.lock().insert(Slot {
             sender,
-            detail,
+            _claim: claim,
             _permit: permit,
         });
         (ProposalId(key as u64), receiver)
-    }
-
-    /// Returns the level of detail that a pending proposal requested. The relaxed load is safe, because the
-    /// table lock or the mailbox that delivered the proposal orders it after the increment.
-    pub(crate) fn detail_of(&self, ProposalId(id): ProposalId) -> ResultDetail {
-        if self.explained_count.load(Ordering::Relaxed) == 0 {
-            return ResultDetail::Plain;
-        }
-        let slots = self.slots.lock();
-        let slot = usize::try_from(id).ok().and_then(|key| slots.get(key));
-        slot.map_or(ResultDetail::Plain, |slot| slot.detail)
     }
 
     /// Completes one proposal and frees its ID.
@@ -242,7 +226,7 @@ mod tests {
     async fn completing_a_proposal_releases_its_capacity() {
         let pending = PendingProposals::new();
         let permit = pending.reserve(ProposalClass::Client, LIMIT_BYTES).await.unwrap();
-        let (id, receiver) = pending.register(permit, ResultDetail::Plain);
+        let (id, receiver) = pending.register(permit, None);
 
         pending.complete(id, Ok(Outcome::Bool(true)));
 
@@ -254,7 +238,7 @@ mod tests {
     async fn pipeline_shutdown_fails_all_pending_proposals() {
         let pending = PendingProposals::new();
         let permit = pending.reserve(ProposalClass::Client, 1).await.unwrap();
-        let (_, receiver) = pending.register(permit, ResultDetail::Plain);
+        let (_, receiver) = pending.register(permit, None);
 
         pending.fail_remaining(&ProposeError::OutcomeUnknown);
 

@@ -14,6 +14,13 @@ pub struct Entry {
     /// The lowest cluster version that supports this entry.
     #[prost(uint32, tag = "3")]
     pub required_version: u32,
+    /// The 16 bytes that identify the write in all of its attempts; empty if it is sent only once. Each server remembers
+    /// the outcome under this ID for a while. The state machine does not read it.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub write_id: ::prost::bytes::Bytes,
+    /// True if the client asked for the command's effect, or for the reason why it failed.
+    #[prost(bool, tag = "5")]
+    pub is_explained: bool,
     #[prost(oneof = "entry::Command", tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 50, 51, 70, 60, 61, 40, 41, 42, 43, 44, 45, 46, 80, 81, 82, 90, 95, 100, 101, 102, 103, 104")]
     pub command: ::core::option::Option<entry::Command>,
 }
@@ -304,6 +311,10 @@ pub struct KvLockEnqueue {
     /// lock queue.
     #[prost(bytes = "bytes", tag = "2")]
     pub request_id: ::prost::bytes::Bytes,
+    /// The IDs of earlier attempts of this request, which other servers may have proposed. The new waiter replaces
+    /// theirs. Requires cluster version 2.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub earlier_request_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KvUnlock {
@@ -576,6 +587,10 @@ pub struct FairLockAcquire {
     /// immediately.
     #[prost(bool, tag = "5")]
     pub no_wait: bool,
+    /// The IDs of earlier attempts of this request, which other servers may have proposed. The request shares their
+    /// entry. Requires cluster version 2.
+    #[prost(bytes = "bytes", repeated, tag = "7")]
+    pub earlier_request_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// Restarts the TTL of an entry in the queue of a fair lock (etcd-style FIFO lock). The entry is looked up by
 /// index if one is set, otherwise by value.
@@ -1661,6 +1676,19 @@ pub struct ServerHealthReport {
     #[prost(enumeration = "PromotionBlocker", tag = "8")]
     pub promotion_blocker: i32,
 }
+/// A command for the leader that its sender may repeat.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ProposeRequest {
+    /// An entry with a write ID. Without a command, the request only asks for the remembered outcome.
+    #[prost(message, optional, tag = "1")]
+    pub entry: ::core::option::Option<Entry>,
+    /// A log index that was committed before the first attempt was sent. No attempt can have an entry up to it.
+    #[prost(uint64, tag = "2")]
+    pub since: u64,
+    /// True if another attempt may have arrived, or may still arrive.
+    #[prost(bool, tag = "3")]
+    pub is_repeat: bool,
+}
 /// The response to a command that was forwarded to the leader.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ProposeReply {
@@ -1979,6 +2007,15 @@ pub struct Hello {
     #[prost(bool, tag = "15")]
     pub was_stalled: bool,
 }
+/// The leader's periodic probe of a member. Empty below cluster version 2.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProbeRequest {
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// The leader's applied index, by which the member notices that it lags.
+    #[prost(uint64, tag = "2")]
+    pub applied: u64,
+}
 /// A member's response to the leader's periodic probe.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ProbeReply {
@@ -2278,6 +2315,13 @@ pub struct AgentHeartbeatReply {
     /// True if the responder has no room for further connections of HTTP clients and agents.
     #[prost(bool, tag = "14")]
     pub is_full: bool,
+    /// A committed log index, from which the agent's writes count. Present only if the cluster applies a repeated
+    /// write at most once, which requires cluster version 2.
+    #[prost(uint64, optional, tag = "15")]
+    pub writes_since: ::core::option::Option<u64>,
+    /// True if the responder trails the leader by more than half a second.
+    #[prost(bool, tag = "16")]
+    pub is_lagging: bool,
 }
 /// A command that a client agent proposes for its own node, with the token that authorizes it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2288,6 +2332,14 @@ pub struct AgentProposal {
     /// The command, encoded as a log entry.
     #[prost(bytes = "bytes", tag = "2")]
     pub entry: ::prost::bytes::Bytes,
+    /// 16 random bytes that are the same in all attempts; empty if the agent sends the command only once.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub nonce: ::prost::bytes::Bytes,
+    /// As in `ProposeRequest`.
+    #[prost(uint64, tag = "4")]
+    pub since: u64,
+    #[prost(bool, tag = "5")]
+    pub is_repeat: bool,
 }
 /// The response to a client agent's request to look up an ACL token by its secret ID.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2603,6 +2655,8 @@ pub enum RefusalKind {
     ResultsTooLarge = 80,
     /// The command was applied, but the leader cannot read a value in its results.
     ResultsUnavailable = 81,
+    /// The leader does not remember all writes after the request's `since` index, so it proposed nothing.
+    Unverifiable = 82,
 }
 impl RefusalKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2622,6 +2676,7 @@ impl RefusalKind {
             Self::Refused => "REFUSAL_KIND_REFUSED",
             Self::ResultsTooLarge => "REFUSAL_KIND_RESULTS_TOO_LARGE",
             Self::ResultsUnavailable => "REFUSAL_KIND_RESULTS_UNAVAILABLE",
+            Self::Unverifiable => "REFUSAL_KIND_UNVERIFIABLE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2638,6 +2693,7 @@ impl RefusalKind {
             "REFUSAL_KIND_REFUSED" => Some(Self::Refused),
             "REFUSAL_KIND_RESULTS_TOO_LARGE" => Some(Self::ResultsTooLarge),
             "REFUSAL_KIND_RESULTS_UNAVAILABLE" => Some(Self::ResultsUnavailable),
+            "REFUSAL_KIND_UNVERIFIABLE" => Some(Self::Unverifiable),
             _ => None,
         }
     }

@@ -221,6 +221,7 @@ fn lock(session: &ClientSession, context: &mut ClientContext<'_>) -> (PendingLoc
         let enter = KvLockEnqueue {
             lock: Some(lock),
             request_id: Bytes::copy_from_slice(&context.random.next_u64().to_be_bytes()),
+            earlier_request_ids: Vec::new(),
         };
         return (
             PendingLockRequest::Lock(key),

@@ -42,7 +42,7 @@ const JOINED_REQUESTS_MAX: usize = 8;
 
 impl Apply<'_> {
     /// Adds an entry to the queue of a fair lock (etcd-style FIFO lock), or reuses the queue entry with the
-    /// same request ID or value.
+    /// same request ID or value, or that of an earlier attempt.
     pub(super) fn fair_lock_acquire(&mut self, command: &v1::FairLockAcquire) -> QueueOutcome {
         let queues = &self.state.fair_locks;
         if let Some(existing) = queues
@@ -53,12 +53,12 @@ impl Apply<'_> {
             self.emit_lease(&existing);
             return self.state.fair_lock_outcome(&existing);
         }
-        let same_value = command.value.as_ref();
-        if let Some(same_value) = same_value
-            .and_then(|value| queues.by_value(&command.name, value))
-            .cloned()
-        {
-            return self.share_entry(&same_value, command);
+        let same_value = (command.value.as_ref()).and_then(|value| queues.by_value(&command.name, value));
+        let mut earlier = command.earlier_request_ids.iter();
+        let shared =
+            same_value.or_else(|| earlier.find_map(|id| queues.entries.by_request(&command.name, id)));
+        if let Some(shared) = shared.cloned() {
+            return self.share_entry(&shared, command);
         }
         let is_first = queues.holder(&command.name).is_none();
         if command.no_wait && !is_first {

@@ -74,6 +74,18 @@ impl Apply<'_> {
         self.emit(Effect::QueueLease(QueueLease::from_waiter(&row)));
         self.lock_queues_changed();
         self.record_put(TableRow::LockWait(row));
+        // The server of an earlier attempt may be dead. Its waiter could get the lock after the client has given up.
+        for request_id in &command.earlier_request_ids {
+            if let Some(earlier) = self
+                .state
+                .kv
+                .lock_waiters
+                .by_request(&lock.key, request_id)
+                .cloned()
+            {
+                self.remove_waiter(&earlier);
+            }
+        }
         Ok(Outcome::Queue(QueueOutcome::Waiting { index: self.index }))
     }
 

@@ -222,6 +222,7 @@ pub(crate) fn lock(key: &str, value: &str, session: &str, checked_at: u64) -> Co
 pub(crate) fn enqueue(key: &str, value: &str, session: &str, checked_at: u64, request: u8) -> Command {
     let (key, value, session) = (bytes(key), bytes(value), session.to_owned());
     Command::KvLockEnqueue(v1::KvLockEnqueue {
+        earlier_request_ids: Vec::new(),
         lock: Some(v1::KvLock {
             key,
             value,

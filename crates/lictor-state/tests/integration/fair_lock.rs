@@ -14,6 +14,7 @@ use proptest::prelude::*;
 
 fn acquire(name: &str, value: Option<&str>, request: u16, no_wait: bool) -> Command {
     Command::FairLockAcquire(v1::FairLockAcquire {
+        earlier_request_ids: Vec::new(),
         name: bytes(name),
         value: value.map(bytes),
         ttl_ms: 60_000,
@@ -25,6 +26,7 @@ fn acquire(name: &str, value: Option<&str>, request: u16, no_wait: bool) -> Comm
 /// Returns an acquire command for the lock `n` with the value `a`.
 fn acquire_for(ttl_ms: u64, request: u16) -> Command {
     Command::FairLockAcquire(v1::FairLockAcquire {
+        earlier_request_ids: Vec::new(),
         name: bytes("n"),
         value: Some(bytes("a")),
         ttl_ms,

@@ -393,6 +393,7 @@ fn waiter_does_not_retain_its_log_entry() {
     harness.apply(&Command::KvLock(lock.clone()));
 
     harness.apply(&Command::KvLockEnqueue(v1::KvLockEnqueue {
+        earlier_request_ids: Vec::new(),
         lock: Some(v1::KvLock {
             session: other,
             ..lock

@@ -263,7 +263,7 @@ async fn clone(mut ctx: RequestContext, id: &[u8]) -> Result<Reply, ApiError> {
     let row = AclTokenRow {
         accessor: new_id(),
         accessor_text: String::new(),
-        secret: Uuid::new_v4().to_string(),
+        secret: lictor_node::RequestWrite::generate_id("secret").to_string(),
         description: if description.is_empty() {
             old.description.clone()
         } else {
@@ -392,7 +392,7 @@ impl TokenRequest {
                 },
                 secret: match parse_client_id(&self.secret, "SecretID")? {
                     Some(_) => self.secret.clone(),
-                    None => Uuid::new_v4().to_string(),
+                    None => lictor_node::RequestWrite::generate_id("secret").to_string(),
                 },
                 local: self.local,
                 auth_method: self.auth_method.clone(),
@@ -518,7 +518,7 @@ pub(crate) async fn bootstrap(mut ctx: RequestContext) -> Result<Reply, ApiError
     ctx.check_datacenter()?;
     let secret = match parse_client_id(&secret, "SecretID")? {
         Some(_) => secret,
-        None => Uuid::new_v4().to_string(),
+        None => lictor_node::RequestWrite::generate_id("secret").to_string(),
     };
     let row = AclTokenRow::management(new_id(), secret, "Bootstrap Token (Global Management)", now_ns());
     let id = row.accessor.clone();
@@ -539,8 +539,8 @@ pub(crate) async fn bootstrap(mut ctx: RequestContext) -> Result<Reply, ApiError
         ApiError::forbidden(text)
     };
     // This endpoint is unauthenticated, so reject a request that is certain to fail before it reaches the
-    // Raft log.
-    if command.reset_index != last {
+    // Raft log. A repeat may find the bootstrap of its own first attempt.
+    if command.reset_index != last && !lictor_node::RequestWrite::is_repeat() {
         return Err(not_allowed());
     }
     let result = propose(&ctx, &Permit::for_acl_bootstrap(), Command::AclBootstrap(command)).await;

@@ -102,7 +102,7 @@ impl SessionRequest {
         // `null`.
         let is_empty = self.service_checks.as_ref().is_some_and(Vec::is_empty);
         Ok(SessionRow {
-            id: bytes::Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes()),
+            id: bytes::Bytes::copy_from_slice(lictor_node::RequestWrite::generate_id("id").as_bytes()),
             name: self.name,
             node: self.node,
             lock_delay_ns: self.lock_delay_ns,

@@ -19,8 +19,8 @@ use futures_util::future::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use lictor_core::address;
 use lictor_peer::{ClusterId, NotSentReason, RpcError};
-use lictor_proto::RaftId;
 use lictor_proto::v1::{AgentHeartbeat, AgentHeartbeatReply, ServerRow};
+use lictor_proto::{LogIndex, RaftId};
 use prost::Message as _;
 use tokio::sync::{Notify, watch};
 use uuid::Uuid;
@@ -71,6 +71,8 @@ pub(super) struct SearchState {
     last_contact: Option<Instant>,
     /// The applied index in the latest response of the upstream server.
     applied: u64,
+    /// The committed index in that response, if the server deduplicates writes.
+    pub(super) writes_since: Option<LogIndex>,
     /// The number of live agents in the cluster, according to that response.
     agents: u32,
     /// The time that this response took.
@@ -102,6 +104,7 @@ impl SearchState {
     pub(super) fn record_response(&mut self, reply: &AgentHeartbeatReply, latency: Duration) {
         self.record_contact();
         (self.applied, self.latency) = (reply.applied, latency);
+        self.writes_since = reply.writes_since.map(LogIndex);
         self.responses += u64::from(reply.leader_notified);
         // A server that has just started has not counted the agents yet.
         if reply.leader_notified || reply.agents > self.agents {
@@ -109,7 +112,7 @@ impl SearchState {
         }
     }
 
-    fn spread(&self) -> Duration {
+    pub(super) fn spread(&self) -> Duration {
         spread(self.agents)
     }
 
@@ -221,9 +224,9 @@ fn fraction_of(max: Duration, hash: u64) -> Duration {
     max / 1000 * u32::try_from(hash % 1000).unwrap_or_default()
 }
 
-/// Returns whether the server that sent `reply` has a leader and room, and has reached the index `applied`.
+/// Returns whether the server that sent `reply` has a leader and room, does not lag, and has reached the index `applied`.
 fn can_move_to(reply: &AgentHeartbeatReply, applied: u64) -> bool {
-    reply.leader_notified && !reply.is_full && reply.applied >= applied
+    reply.leader_notified && !reply.is_full && !reply.is_lagging && reply.applied >= applied
 }
 
 impl Upstream {

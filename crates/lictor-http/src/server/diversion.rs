@@ -1,0 +1,270 @@
+//! Passes the requests of a server that lags to the leader, which serves them like those of a client agent.
+//!
+//! A server keeps a copy of each request that needs its state to be current. If it starts to lag before the handler has
+//! finished, it abandons the handler and forwards the copy. A write keeps its identity, so it is applied once even if the
+//! handler has sent it already. Stale reads and snapshots stay with this server.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Context;
+
+use futures_util::future::BoxFuture;
+use hyper::Response;
+use hyper::header::HeaderValue;
+use hyper::http::request::Parts;
+use lictor_http_transport::{Caller, RequestProgress};
+use lictor_node::{
+    AttemptEnd, Consistency, LagSignal, Node, OutgoingWrite, ProposeError, RequestWrite, TunnelPeer,
+};
+use lictor_proxy::{
+    BodyBudget, ForwardError, ForwardedRequest, ForwardedWrite, Proxy, ReplayBody, RequestClass,
+};
+use lictor_proxy::{X_ORIGIN_NODE, attempt_header};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
+use tokio::sync::Semaphore;
+
+use super::forwarding;
+use super::request_defaults::Hold;
+use crate::request::acl::RequestAuthorizer;
+use crate::request::api_state::ApiState;
+use crate::request::context::{RequestContext, Verb, X_TOKEN};
+use crate::request::rate_limit::X_ABOVE_RPC_RATE;
+use crate::request::read_options;
+use crate::request::route::{BodyKind, HandlerFuture, Leader, Repeat, Route, RunsOn};
+use crate::response::body::Body;
+use crate::response::error::ApiError;
+use crate::response::rendering::X_BASE;
+
+/// A server's means of forwarding requests to its leader.
+pub(crate) struct Diverter {
+    pub(super) proxy: Proxy,
+    api: Arc<ApiState>,
+    bodies: BodyBudget,
+    /// The room for forwarded requests, by request class. Further requests keep waiting for this server.
+    room: [Arc<Semaphore>; RequestClass::ALL.len()],
+}
+
+/// The copy of a request that this server is executing, and would forward if it lagged.
+pub(crate) struct Diversion {
+    diverter: Arc<Diverter>,
+    signal: LagSignal,
+    route: &'static Route,
+    class: RequestClass,
+    hold: Hold,
+    request: ForwardedRequest,
+    authz: RequestAuthorizer,
+    caller: Caller,
+    write: Option<Box<DivertedWrite>>,
+}
+
+struct DivertedWrite {
+    body: ReplayBody,
+    /// `None` if the request cannot be repeated, so that it is forwarded only instead of starting its handler.
+    identity: Option<Arc<RequestWrite>>,
+    progress: Option<Arc<RequestProgress>>,
+}
+
+impl Diverter {
+    /// Must be called within the runtime that will drive the connections to the leader.
+    pub(super) fn new(api: &Arc<ApiState>, node: &Node) -> Arc<Self> {
+        Arc::new(Self {
+            proxy: Proxy::new(node.destination(), Arc::clone(&api.forwarding)),
+            api: Arc::clone(api),
+            bodies: BodyBudget::default(),
+            room: RequestClass::ALL.map(|class| Arc::new(Semaphore::new(class.capacity()))),
+        })
+    }
+
+    /// Returns whether this server would forward a request if it lagged.
+    pub(super) fn accepts(ctx: &RequestContext) -> bool {
+        let (route, query) = (ctx.route, ctx.query());
+        let is_stale = || {
+            let may_read = ctx.verb == Verb::Get || route.body == BodyKind::Transaction;
+            may_read
+                && (route.is_cached(ctx.param(), query)
+                    || matches!(read_options::consistency(query), Ok(Consistency::Stale)))
+        };
+        // A handler that cannot be repeated cannot be abandoned either.
+        let is_repeatable = || ctx.verb == Verb::Get || route.repeat(query) != Repeat::Never;
+        route.policy.runs_on == RunsOn::Server
+            && route.policy.leader != Leader::Optional
+            && route.body != BodyKind::Snapshot
+            && ctx.caller.peer() != Some(TunnelPeer::Server)
+            && ctx.api.node.can_divert()
+            && !is_stale()
+            && (is_repeatable() || ctx.api.node.is_lagging() && !query.has("import"))
+    }
+
+    /// Copies a request that [`Self::accepts`]. `identity` is that of its write.
+    pub(super) fn copy(
+        self: &Arc<Self>,
+        ctx: &mut RequestContext,
+        parts: &Parts,
+        hold: Hold,
+        identity: Option<Arc<RequestWrite>>,
+    ) -> Option<Box<Diversion>> {
+        let mut request = ForwardedRequest::new(parts, forwarding::requested_wait(ctx.query()), false);
+        if ctx.caller.is_agent() {
+            request.arrived = request
+                .arrived
+                .checked_sub(ctx.waited())
+                .unwrap_or(request.arrived);
+            for name in [X_BASE, X_ABOVE_RPC_RATE] {
+                // The copy must not keep hyper's buffer allocated.
+                if let Some(Ok(value)) = parts
+                    .headers
+                    .get(&name)
+                    .map(|value| HeaderValue::from_bytes(value.as_bytes()))
+                {
+                    request.set_header(name, value);
+                }
+            }
+        }
+        let class = forwarding::classify(ctx.route, ctx.verb, parts, ctx.content_length());
+        let write = match ctx.verb {
+            Verb::Get => None,
+            _ => Some(Box::new(DivertedWrite {
+                body: ctx.record_body(&self.bodies)?,
+                identity,
+                progress: parts.extensions.get().cloned(),
+            })),
+        };
+        Some(Box::new(Diversion {
+            diverter: Arc::clone(self),
+            signal: ctx.api.node.lag_signal(),
+            route: ctx.route,
+            class,
+            hold,
+            request,
+            authz: ctx.authz().clone(),
+            caller: ctx.caller.clone(),
+            write,
+        }))
+    }
+}
+
+impl Diversion {
+    /// Returns the forwarded request once this server lags, if there is room for it. `handler` is then no longer polled.
+    /// Call this before each poll of the handler, and then [`Self::after_poll`].
+    pub(super) fn poll(
+        slot: &mut Option<Box<Self>>,
+        handler: &mut HandlerFuture,
+        cx: &mut Context<'_>,
+    ) -> Option<BoxFuture<'static, Response<Body>>> {
+        let is_due = Pin::new(&mut slot.as_mut()?.signal).poll(cx).is_ready();
+        // A handler that cannot be repeated must not be abandoned once it has started.
+        let is_last_chance = |this: &Self| this.write.as_ref().is_some_and(|write| write.identity.is_none());
+        let this = slot
+            .take_if(|this| is_due || is_last_chance(this))
+            .filter(|_| is_due)?;
+        let room = Arc::clone(&this.diverter.room[this.class as usize])
+            .try_acquire_owned()
+            .ok()?;
+        if this.write.as_ref().is_some_and(|write| !write.body.can_rewind()) {
+            return None;
+        }
+        // Dropping a request in a lock queue would give up the position that the forwarded one takes over.
+        let handler = std::mem::replace(handler, Box::pin(std::future::pending()));
+        let waiter = Some(handler).filter(|_| this.write.is_some() && this.class == RequestClass::Blocking);
+        Some(this.hold.apply(Box::pin(async move {
+            let response = this.forward(Box::new(room)).await;
+            drop(waiter);
+            response
+        })))
+    }
+
+    /// Makes a half-close cancel a write that is being repeated. A client that has gone may have sent a newer write.
+    pub(super) fn after_poll(&mut self, cx: &Context<'_>) {
+        let Some(write) = &mut self.write else { return };
+        let is_repeating = |_: &mut _| {
+            write
+                .identity
+                .as_ref()
+                .is_some_and(|identity| identity.is_repeating())
+        };
+        if let Some(progress) = write.progress.take_if(is_repeating) {
+            progress.mark_blocking();
+            cx.waker().wake_by_ref();
+        }
+    }
+
+    async fn forward(mut self, room: Box<dyn std::fmt::Debug + Send + Sync>) -> Response<Body> {
+        // The leader must not apply its own default token, or its own name as the default node.
+        if let Some(Ok(secret)) = self.authz.secret_for_leader().map(HeaderValue::try_from) {
+            self.request.set_header(X_TOKEN, secret);
+        }
+        let origin = self
+            .caller
+            .agent()
+            .map(|node| utf8_percent_encode(node, NON_ALPHANUMERIC).to_string());
+        if let Some(Ok(origin)) = origin.map(HeaderValue::try_from) {
+            self.request.set_header(X_ORIGIN_NODE, origin);
+        }
+        let (Diverter { proxy, api, .. }, route) = (&*self.diverter, self.route);
+        let Some(write) = self.write else {
+            let response = proxy.read(self.class, &self.request, Some(room)).await;
+            return forwarding::with_agent_headers(api, to_response(route, response));
+        };
+        let write = *write;
+        let is_relayed = write
+            .identity
+            .as_ref()
+            .is_some_and(|identity| identity.is_relayed());
+        let forwarded = ForwardedWrite {
+            request: self.request.to_request(),
+            body: write.body,
+            write: match write.identity {
+                Some(_) if route.repeat == Repeat::Freely => OutgoingWrite::idempotent(),
+                Some(identity) => identity.to_outgoing(),
+                None => OutgoingWrite::at_most_once(),
+            },
+            arrived: self.request.arrived,
+            progress: write.progress,
+        };
+        let result = proxy.write(self.class, forwarded, Some(room)).await;
+        let end = match &result {
+            Ok((_, end)) => *end,
+            Err(ForwardError::OutcomeUnknown(_)) => AttemptEnd::Lost,
+            Err(ForwardError::BodyAborted) => AttemptEnd::Refused,
+            Err(_) => AttemptEnd::Declined,
+        };
+        let mut response = to_response(route, result.map(|(response, _)| response));
+        response
+            .headers_mut()
+            .extend(attempt_header(end).filter(|_| is_relayed));
+        forwarding::with_agent_headers(api, response)
+    }
+}
+
+/// Converts the leader's response. Errors get the texts that this server would have sent itself.
+fn to_response(route: &Route, result: Result<Response<lictor_proxy::Body>, ForwardError>) -> Response<Body> {
+    let error: ApiError = match result {
+        Ok(response) => return forwarding::passed_through(response),
+        Err(ForwardError::Failed(_)) => ProposeError::NoLeader.into(),
+        Err(ForwardError::OutcomeUnknown(_)) => ProposeError::OutcomeUnknown.into(),
+        Err(error) => forwarding::to_api_error(route, &error),
+    };
+    forwarding::error_response(error)
+}
+
+/// Returns the client agent from which a lagging server has a request, as if that agent had sent it here.
+pub(super) fn original_caller(caller: &Caller, headers: &hyper::HeaderMap) -> Option<Caller> {
+    let Caller::Agent {
+        peer: peer @ TunnelPeer::Server,
+        may_exchange_keys,
+        ..
+    } = *caller
+    else {
+        return None;
+    };
+    let node = percent_decode(headers.get(X_ORIGIN_NODE)?.as_bytes())
+        .decode_utf8()
+        .ok()?
+        .into();
+    Some(Caller::Agent {
+        node,
+        may_exchange_keys,
+        peer,
+    })
+}

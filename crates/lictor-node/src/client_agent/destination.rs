@@ -1,0 +1,190 @@
+//! The server to which this process forwards HTTP requests: a client agent's upstream server, or the leader of a server
+//! that lags.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lictor_peer::{NotSentReason, Peers, RawStream};
+use lictor_proto::{LogIndex, RaftId};
+use uuid::Uuid;
+
+use crate::client_agent::server_connection::Upstream;
+use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
+use crate::transport::{Transport, rpc_kind};
+
+/// How long a server may take to send its first bytes on a new tunnel.
+const GREETING_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// The server to which this process forwards HTTP requests. Clones follow the same server.
+#[derive(Debug, Clone)]
+pub struct Destination(Target);
+
+#[derive(Debug, Clone)]
+enum Target {
+    Upstream(Arc<Upstream>),
+    Leader(Arc<Leader>),
+}
+
+#[derive(Debug)]
+struct Leader {
+    replica: Arc<Replica>,
+    transport: Arc<Transport>,
+}
+
+impl Destination {
+    pub(crate) fn upstream(upstream: &Arc<Upstream>) -> Self {
+        Self(Target::Upstream(Arc::clone(upstream)))
+    }
+
+    pub(crate) fn leader(replica: &Arc<Replica>, transport: &Arc<Transport>) -> Self {
+        let (replica, transport) = (Arc::clone(replica), Arc::clone(transport));
+        Self(Target::Leader(Arc::new(Leader { replica, transport })))
+    }
+
+    /// Returns the current server, if there is one.
+    pub fn server(&self) -> Option<RaftId> {
+        match &self.0 {
+            Target::Upstream(upstream) => upstream.current_server(),
+            Target::Leader(leader) => leader.server(),
+        }
+    }
+
+    /// Waits until [`Self::server`] differs from `known`.
+    pub async fn changed(&self, known: RaftId) {
+        match &self.0 {
+            Target::Upstream(upstream) => upstream.server_changed(known).await,
+            // Box this rare future, so that it does not enlarge that of an agent's blocking query.
+            Target::Leader(leader) => Box::pin(leader.changed(known)).await,
+        }
+    }
+
+    /// Waits until this process has had no contact with a leader for about seven seconds. Returns immediately while that is so.
+    pub async fn leader_contact_lost(&self) {
+        match &self.0 {
+            Target::Upstream(upstream) => upstream.leader_contact_lost().await,
+            Target::Leader(leader) => Box::pin(leader.contact_lost()).await,
+        }
+    }
+
+    /// Opens a tunnel to the HTTP API of the current server, and returns it with that server's Raft ID. A client agent waits
+    /// for a server, unless it has never known one.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if no server is available before the timeout or the stream cannot be opened.
+    pub async fn open_tunnel(&self) -> Result<(RaftId, RawStream), NotSentReason> {
+        let (server, peers) = match &self.0 {
+            Target::Upstream(upstream) => (upstream.wait_for_server().await, Some(&upstream.peers)),
+            Target::Leader(leader) => (leader.server(), leader.transport.peers()),
+        };
+        let unknown = || NotSentReason::Unreachable(self.explain_missing_server());
+        let (server, peers) = server.zip(peers).ok_or_else(unknown)?;
+        let address = peers.address_of(server).unwrap_or_default();
+        let opened = tokio::select! {
+            opened = peers.open_bulk_stream(server, rpc_kind::AGENT_TUNNEL, &[]) => opened,
+            () = self.changed(server) => return Err(NotSentReason::Timeout),
+        };
+        let mut stream = opened.inspect_err(|_| self.report_failure(server))?.into_raw();
+        // A server closes the stream if this process is over its stream limit, so wait for its first bytes before sending
+        // a request.
+        match tokio::time::timeout(GREETING_TIMEOUT, stream.wait_for_data()).await {
+            Ok(Ok(())) => Ok((server, stream)),
+            Ok(Err(_)) => Err(NotSentReason::Unreachable(format!(
+                "the server at {address} closed the new connection; if it is at its connection limit, raise its open \
+                 file limit"
+            ))),
+            Err(_) => Err(NotSentReason::Timeout),
+        }
+    }
+
+    /// Reports a failure of `server`. If that is still a client agent's upstream server, the agent looks for another one.
+    pub fn report_failure(&self, server: RaftId) {
+        if let Target::Upstream(upstream) = &self.0 {
+            upstream.report_server_failure(server);
+        }
+    }
+
+    /// Returns a recent committed index if `server` has confirmed that it applies a repeated write only once.
+    pub fn writes_since(&self, server: RaftId) -> Option<LogIndex> {
+        match &self.0 {
+            Target::Upstream(upstream) => upstream.writes_since(server),
+            Target::Leader(leader) => leader.replica.writes_since(),
+        }
+    }
+
+    /// Returns a counter that increases whenever this process's primary key or certificate changes. A connection opened at
+    /// an earlier value was authenticated with the old one.
+    pub fn key_generation(&self) -> u64 {
+        match &self.0 {
+            Target::Upstream(upstream) => upstream.peers.key_epoch(),
+            Target::Leader(leader) => leader.transport.peers().map_or(0, Peers::key_epoch),
+        }
+    }
+
+    /// Returns the ID of a client agent's cluster. It changes when the agent follows a recovery from quorum loss.
+    pub fn cluster(&self) -> Option<Uuid> {
+        match &self.0 {
+            Target::Upstream(upstream) => Some(upstream.cluster()?.0),
+            Target::Leader(_) => None,
+        }
+    }
+
+    /// Returns whether this process knows any server, so that waiting for one can succeed.
+    pub fn knows_servers(&self) -> bool {
+        match &self.0 {
+            Target::Upstream(upstream) => !upstream.known_servers().is_empty(),
+            Target::Leader(_) => true,
+        }
+    }
+
+    /// Returns the error text for a request that cannot be forwarded for lack of a server.
+    pub fn explain_missing_server(&self) -> String {
+        match &self.0 {
+            Target::Upstream(upstream) => upstream.explain_missing_server(),
+            Target::Leader(_) => "No cluster leader".to_owned(),
+        }
+    }
+}
+
+impl Leader {
+    /// Returns the sender of the latest probe. If this server has become the leader since, its forwarded requests still
+    /// need a destination. Any running server will do, because a follower serves them too.
+    fn server(&self) -> Option<RaftId> {
+        if self.replica.time_since_probe().is_some() {
+            return *self.replica.lag.prober.borrow();
+        }
+        let membership = self.replica.membership();
+        let mut voters = membership.members().voters();
+        voters.find(|id| *id != self.replica.me && self.transport.link_to(*id).is_alive())
+    }
+
+    async fn changed(&self, known: RaftId) {
+        let mut probers = self.replica.lag.prober.subscribe();
+        let mut roles = self.replica.raft_status.subscribe_role();
+        while self.server() == Some(known) {
+            // Neither wait can fail, because `self` keeps the senders.
+            tokio::select! {
+                _ = probers.changed() => {}
+                _ = roles.changed() => {}
+                // A new leader's choice also depends on the links, which notify nobody.
+                () = tokio::time::sleep(Duration::from_secs(1)), if self.replica.raft_status.is_serving() => {}
+            }
+        }
+    }
+
+    async fn contact_lost(&self) {
+        loop {
+            let last_contact =
+                Duration::from_millis(self.replica.raft_status.last_contact_ms(self.replica.clock.now()));
+            let silence = self
+                .replica
+                .time_since_probe()
+                .unwrap_or_default()
+                .min(last_contact);
+            match RPC_HOLD_TIMEOUT.saturating_sub(silence) {
+                Duration::ZERO => return,
+                left => tokio::time::sleep(left).await,
+            }
+        }
+    }
+}

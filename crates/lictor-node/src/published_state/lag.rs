@@ -1,0 +1,129 @@
+//! This server's lag behind the leader, as the leader's probes show it.
+//!
+//! Probes are handled on the transport's runtime. They therefore also name the leader while the Raft thread is stalled,
+//! for example on a frozen file system, and still believes that it leads.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use lictor_core::FollowerLag;
+use lictor_proto::v1::ProbeRequest;
+use lictor_proto::{LogIndex, RaftId, Term};
+use parking_lot::Mutex;
+use tokio::sync::futures::OwnedNotified;
+use tokio::sync::{Notify, watch};
+
+use crate::clock::now;
+use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
+
+/// The results of the leader's probes.
+#[derive(Debug, Default)]
+pub(crate) struct Lag {
+    probes: Mutex<Probes>,
+    /// The verdict of the latest probe.
+    is_lagging: AtomicBool,
+    /// The highest applied index that a leader has reported.
+    leader_applied: AtomicU64,
+    /// Notified by each probe that finds this server lagging.
+    found_lagging: Arc<Notify>,
+    /// The sender of the latest probe.
+    pub(crate) prober: watch::Sender<Option<RaftId>>,
+}
+
+#[derive(Debug, Default)]
+struct Probes {
+    lag: FollowerLag,
+    term: Term,
+    last_at: Option<Instant>,
+}
+
+/// A future that completes when this server lags behind the leader.
+#[derive(Debug)]
+pub struct LagSignal(Option<Pin<Box<OwnedNotified>>>);
+
+impl Future for LagSignal {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        self.0
+            .as_mut()
+            .map_or(Poll::Ready(()), |found| found.as_mut().poll(cx))
+    }
+}
+
+impl Replica {
+    /// Records a probe from `leader`. An empty one, from below cluster version 2, has no effect.
+    pub(crate) fn record_probe(&self, leader: RaftId, probe: ProbeRequest) {
+        let (lag, term) = (&self.lag, Term(probe.term));
+        let mut probes = lag.probes.lock();
+        if probe.term == 0
+            || term < probes.term.max(self.raft_status.term())
+            || self.raft_status.has_diverged()
+        {
+            return;
+        }
+        (probes.term, probes.last_at) = (term, Some(now()));
+        let applied = self.raft_status.applied_index();
+        let is_lagging = probes
+            .lag
+            .observe(LogIndex(probe.applied), applied, self.clock.elapsed());
+        lag.leader_applied.fetch_max(probe.applied, Ordering::Relaxed);
+        lag.prober
+            .send_if_modified(|prober| prober.replace(leader) != Some(leader));
+        let was_lagging = lag.is_lagging.swap(is_lagging, Ordering::SeqCst);
+        drop(probes);
+        if is_lagging {
+            lag.found_lagging.notify_waiters();
+        }
+        match (was_lagging, is_lagging) {
+            (false, true) => tracing::warn!(
+                applied = applied.0,
+                leader_applied = probe.applied,
+                "this server lags behind the leader, and forwards requests to it; check this server's disk and CPU"
+            ),
+            (true, false) => {
+                tracing::info!("this server has caught up with the leader, and serves requests again");
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the leader if this server trails it by more than about half a second.
+    pub(crate) fn lags_behind(&self) -> Option<RaftId> {
+        if !self.lag.is_lagging.load(Ordering::SeqCst) || self.raft_status.has_diverged() {
+            return None;
+        }
+        let is_current = self.time_since_probe().is_some_and(|age| age < RPC_HOLD_TIMEOUT);
+        (*self.lag.prober.borrow()).filter(|_| is_current)
+    }
+
+    /// Returns the age of the latest probe, or `None` if this server has become the leader since then.
+    pub(crate) fn time_since_probe(&self) -> Option<Duration> {
+        let probes = self.lag.probes.lock();
+        if self
+            .raft_status
+            .serving_term()
+            .is_some_and(|term| term > probes.term)
+        {
+            return None;
+        }
+        Some(probes.last_at.map_or(Duration::MAX, |at| now() - at))
+    }
+
+    /// Returns a future that completes once [`Self::lags_behind`] has returned a leader.
+    pub(crate) fn lag_signal(&self) -> LagSignal {
+        let found = Arc::clone(&self.lag.found_lagging).notified_owned();
+        LagSignal(self.lags_behind().is_none().then(|| Box::pin(found)))
+    }
+
+    /// Returns the highest index that this server knows to be committed, if its cluster deduplicates writes.
+    pub(crate) fn writes_since(&self) -> Option<LogIndex> {
+        let reported = LogIndex(self.lag.leader_applied.load(Ordering::Relaxed));
+        // A leader reports its index only from cluster version 2 on, which this server may not have applied yet.
+        let is_supported = reported.0 > 0 || self.membership.load().cluster_version() >= 2;
+        is_supported.then(|| self.raft_status.commit_index().max(reported))
+    }
+}

@@ -1,0 +1,69 @@
+//! Shares this server's [`RecentWrites`] between the apply stage, which fills it, and the requests that it proposes as the
+//! leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lictor_core::{Admission, ProposeError, RecentWrites, RememberedResult};
+use lictor_proto::{LogIndex, WriteId};
+use lictor_state::Outcome;
+use parking_lot::{Mutex, MutexGuard};
+
+/// One attempt of a write that has an identity, as the leader receives it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct IdentifiedAttempt {
+    pub(crate) id: WriteId,
+    /// An index that was committed before the write was first sent.
+    pub(crate) since: LogIndex,
+    /// Whether another attempt may have arrived, or may still arrive.
+    pub(crate) is_repeat: bool,
+}
+
+/// This server's memory of recent writes.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Deduplicator(Arc<Mutex<RecentWrites>>);
+
+/// The exclusive right to propose a write. Other attempts wait until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Claim(Deduplicator, WriteId);
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.0.lock().release(self.1);
+    }
+}
+
+impl Deduplicator {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, RecentWrites> {
+        self.0.lock()
+    }
+
+    /// Returns the right to propose the write, or else the response to the attempt. `commit` is the leader's commit index.
+    pub(crate) fn claim(
+        &self,
+        attempt: IdentifiedAttempt,
+        commit: LogIndex,
+    ) -> Result<Claim, RememberedResult> {
+        let admission = self.lock().admit(attempt.id, attempt.since, commit);
+        match admission {
+            Admission::Claimed => Ok(Claim(self.clone(), attempt.id)),
+            Admission::Applied(result) => Err(result),
+            // The sender retries, and then finds the result of the attempt that is in flight.
+            Admission::InFlight => Err((LogIndex(0), Err(ProposeError::NoLeader))),
+            Admission::Unverifiable => Err((LogIndex(0), Err(ProposeError::Unverifiable))),
+        }
+    }
+
+    /// Remembers the outcomes of applied entries, which must be in log order.
+    pub(crate) fn record(&self, applied: &mut Vec<(WriteId, LogIndex, Outcome)>, now: Duration) {
+        if applied.is_empty() {
+            return;
+        }
+        let mut recent = self.lock();
+        for (id, index, outcome) in &*applied {
+            recent.record(*id, *index, outcome, now);
+        }
+        drop(recent);
+        applied.clear();
+    }
+}

@@ -1,0 +1,265 @@
+//! Forwards a write, and repeats it as its [`OutgoingWrite`] allows.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use hyper::{Request, Response, StatusCode};
+use lictor_http_transport::RequestProgress;
+use lictor_node::{AttemptEnd, OutgoingWrite, RPC_HOLD_TIMEOUT, Verdict, WriteIdentity, hold_timeout};
+use lictor_proto::RaftId;
+
+use crate::connection_pool::StreamPermit;
+use crate::http2_exchange::{UpstreamBody, WriteError};
+use crate::write_headers::{X_WRITE, encode_identity, take_attempt_end};
+use crate::{AttemptError, Body, ConnectionError, ForwardError, Guard, Proxy, ReplayBody, RequestClass};
+use crate::{box_body, forwarded_request};
+
+/// Some API clients half-close their connection just to mark the end of a request. A half-close therefore
+/// counts as a disconnect only after a forwarded write has been pending for this long, or before it is repeated.
+const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
+/// The least time that a write gets for its repeats. Noticing a dead connection can take all of the hold timeout.
+const REPEAT_TIME_MIN: Duration = Duration::from_secs(2);
+
+type Exchange = BoxFuture<'static, Result<Response<UpstreamBody>, WriteError>>;
+
+/// A write to forward.
+#[derive(Debug)]
+pub struct ForwardedWrite {
+    /// The request without its body, from [`write_request`](crate::write_request) or
+    /// [`ForwardedRequest::to_request`](crate::ForwardedRequest::to_request).
+    pub request: Request<()>,
+    /// The body, which must not have been read by this reader.
+    pub body: ReplayBody,
+    /// The identity of the write, and its attempts so far.
+    pub write: OutgoingWrite,
+    /// The time from which all attempts count their wait.
+    pub arrived: Instant,
+    /// The state of the client's connection, if a disconnect shows only as a half-close.
+    pub progress: Option<Arc<RequestProgress>>,
+}
+
+/// The state of a write between its attempts.
+struct Attempts {
+    forwarded: ForwardedWrite,
+    class: RequestClass,
+    deadline: Instant,
+    has_lost_connection: bool,
+    /// An abandoned attempt to wait for a lock. Cancelling it would give up the position that the next one takes over.
+    abandoned: Option<Exchange>,
+}
+
+impl Proxy {
+    /// Forwards a write while watching for its client to disconnect. Also returns how its last attempt has ended.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ForwardError::OutcomeUnknown`] if the write may have had an effect. Any other error means that it had none.
+    pub async fn write(
+        &self,
+        class: RequestClass,
+        forwarded: ForwardedWrite,
+        guard: Guard,
+    ) -> Result<(Response<Body>, AttemptEnd), ForwardError> {
+        // Watch for a client disconnect only if the request is small. The check reads one byte at a time from
+        // the socket, which would slow down a large upload.
+        let progress = forwarded
+            .progress
+            .clone()
+            .filter(|_| class == RequestClass::Small);
+        let deadline = forwarded.arrived + hold_timeout();
+        let mut attempts = Attempts {
+            forwarded,
+            class,
+            deadline,
+            has_lost_connection: false,
+            abandoned: None,
+        };
+        let result = {
+            let mut result = std::pin::pin!(self.send_write(&mut attempts));
+            match progress {
+                Some(progress) => {
+                    if let Ok(early) = tokio::time::timeout(HALF_CLOSE_GRACE, result.as_mut()).await {
+                        early
+                    } else {
+                        progress.mark_blocking();
+                        result.await
+                    }
+                }
+                None => result.await,
+            }
+        };
+        match result {
+            Ok((response, end)) => Ok((box_body(response, guard), end)),
+            Err(_) if attempts.forwarded.body.is_aborted() => Err(ForwardError::BodyAborted),
+            Err(error) if attempts.forwarded.write.is_in_doubt() => {
+                Err(ForwardError::OutcomeUnknown(match error {
+                    ForwardError::OutcomeUnknown(reason) => reason,
+                    // Clients take the texts of other errors to mean that the write had no effect.
+                    _ => "the response was lost, and no server has confirmed the write since".to_owned(),
+                }))
+            }
+            Err(ForwardError::OutcomeUnknown(reason)) => {
+                Err(ForwardError::Failed(format!("rpc error making call: {reason}")))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn send_write(
+        &self,
+        attempts: &mut Attempts,
+    ) -> Result<(Response<UpstreamBody>, AttemptEnd), ForwardError> {
+        let mut cluster = None;
+        loop {
+            let permit = match self.pool.acquire(attempts.class, attempts.deadline).await {
+                Ok(permit) => permit,
+                Err(AttemptError::Busy) => return Err(ForwardError::Busy),
+                Err(AttemptError::Connection(error)) => {
+                    self.before_retry(error, attempts.deadline).await?;
+                    continue;
+                }
+            };
+            let (server, forwarded) = (permit.server(), &mut attempts.forwarded);
+            let before = std::mem::replace(&mut cluster, self.destination.cluster());
+            if before.is_some() && before != cluster && forwarded.write.is_in_doubt() {
+                return Err(ForwardError::OutcomeUnknown(
+                    "the cluster was recovered or rebuilt".to_owned(),
+                ));
+            }
+            let Some(body) = forwarded.body.rewind() else {
+                return Err(ForwardError::OutcomeUnknown(
+                    "the request is too large to send again".to_owned(),
+                ));
+            };
+            let Some(identity) = forwarded.write.start(self.destination.writes_since(server)) else {
+                let reason = "the server does not deduplicate writes".to_owned();
+                self.before_retry(ConnectionError { reason, server: None }, attempts.deadline)
+                    .await?;
+                continue;
+            };
+            let error = match self.attempt(attempts, permit, identity, body).await {
+                Ok(mut response) => {
+                    // A server that got no identity has not marked its response.
+                    let end = identity.map_or(AttemptEnd::Completed, |_| {
+                        take_attempt_end(response.headers_mut())
+                    });
+                    match attempts.judge_response(server, response, end)? {
+                        Ok(response) => return Ok((response, end)),
+                        Err(error) => error,
+                    }
+                }
+                Err(error) => attempts.judge_failure(server, error)?,
+            };
+            self.before_retry(error, attempts.deadline).await?;
+        }
+    }
+
+    /// Sends a write once. If it can be repeated, the attempt ends when this process leaves the server. Otherwise it lasts
+    /// for as long as the server is reachable.
+    async fn attempt(
+        &self,
+        attempts: &mut Attempts,
+        permit: StreamPermit,
+        identity: Option<WriteIdentity>,
+        body: ReplayBody,
+    ) -> Result<Response<UpstreamBody>, WriteError> {
+        let (forwarded, server) = (&attempts.forwarded, permit.server());
+        let mut request =
+            forwarded_request::with_time_waited(forwarded.request.clone(), forwarded.arrived.elapsed());
+        if let Some(value) = identity.as_ref().and_then(encode_identity) {
+            request.headers_mut().insert(X_WRITE, value);
+        }
+        let mut exchange: Exchange = Box::pin(permit.send_write(request, body));
+        if forwarded.write.can_repeat(identity.as_ref()) {
+            tokio::select! {
+                biased;
+                result = &mut exchange => return result,
+                () = self.destination.changed(server) => {}
+            }
+            if attempts.forwarded.body.can_rewind() {
+                attempts.abandoned = Some(exchange).filter(|_| attempts.class == RequestClass::Blocking);
+                return Err(WriteError::NoResponse("lost connection to the server".to_owned()));
+            }
+        }
+        exchange.await
+    }
+}
+
+impl Attempts {
+    /// Returns the response if it is for the client, or else the reason to try again.
+    fn judge_response(
+        &mut self,
+        server: RaftId,
+        response: Response<UpstreamBody>,
+        end: AttemptEnd,
+    ) -> Result<Result<Response<UpstreamBody>, ConnectionError>, ForwardError> {
+        let write = &mut self.forwarded.write;
+        let unknown = |reason: &str| Err(ForwardError::OutcomeUnknown(reason.to_owned()));
+        let is_stopping = response.status() == StatusCode::SERVICE_UNAVAILABLE;
+        match write.finish(end) {
+            Verdict::Unknown if end == AttemptEnd::Refused => {
+                tracing::debug!(%server, status = %response.status(), "server refused the repeat of a write");
+                return unknown("the response was lost, and the server refused to repeat the write");
+            }
+            Verdict::Unknown => return unknown("the leader did not respond"),
+            // A request that has waited for a lock has spent its time on a server, not looking for one.
+            Verdict::Retry if is_stopping && self.class == RequestClass::Blocking => {
+                self.record_lost_connection();
+            }
+            Verdict::Retry if Instant::now() < self.deadline && self.forwarded.body.can_rewind() => {}
+            Verdict::Retry if write.is_in_doubt() => return unknown("the leader did not respond"),
+            Verdict::Respond | Verdict::Retry => return Ok(Ok(response)),
+        }
+        self.watch_for_disconnect();
+        let reason = if is_stopping {
+            "the server is shutting down"
+        } else {
+            "No cluster leader"
+        };
+        Ok(Err(ConnectionError {
+            reason: reason.to_owned(),
+            server: is_stopping.then_some(server),
+        }))
+    }
+
+    /// Returns the reason to try again after an attempt without a response.
+    fn judge_failure(&mut self, server: RaftId, error: WriteError) -> Result<ConnectionError, ForwardError> {
+        let (end, reason) = match error {
+            WriteError::NotSent(error) => (AttemptEnd::Declined, error.to_string()),
+            WriteError::NoResponse(reason) => (AttemptEnd::Lost, reason),
+        };
+        if self.forwarded.write.finish(end) == Verdict::Unknown || !self.forwarded.body.can_rewind() {
+            return Err(ForwardError::OutcomeUnknown(reason));
+        }
+        if end == AttemptEnd::Lost {
+            self.record_lost_connection();
+            self.watch_for_disconnect();
+        }
+        Ok(ConnectionError {
+            reason,
+            server: Some(server),
+        })
+    }
+
+    /// Gives the write time for its repeats.
+    fn record_lost_connection(&mut self) {
+        let is_first = !std::mem::replace(&mut self.has_lost_connection, true);
+        let (now, arrived) = (Instant::now(), self.forwarded.arrived);
+        if self.class == RequestClass::Blocking {
+            self.deadline = now + hold_timeout();
+        } else if is_first {
+            self.deadline = self
+                .deadline
+                .max(arrived + RPC_HOLD_TIMEOUT)
+                .max(now + REPEAT_TIME_MIN);
+        }
+    }
+
+    /// Makes a half-close cancel the write. A client that has gone may have sent a newer write, which a repeat would overwrite.
+    fn watch_for_disconnect(&self) {
+        if let Some(progress) = &self.forwarded.progress {
+            progress.mark_blocking();
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! The headers with which a forwarded write carries its identity, and with which the server tells how the attempt has
+//! ended. No API client can set or see them.
+
+use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use lictor_node::{AttemptEnd, WriteIdentity};
+use lictor_proto::LogIndex;
+
+/// The identity of an attempt: the nonce in hexadecimal, and three numbers, separated by dots.
+pub(crate) const X_WRITE: HeaderName = HeaderName::from_static("x-lictor-write");
+/// How the attempt has ended. A response without this header is a refusal, whichever layer of the server has sent it.
+const X_ATTEMPT: HeaderName = HeaderName::from_static("x-lictor-attempt");
+
+pub(crate) fn encode_identity(identity: &WriteIdentity) -> Option<HeaderValue> {
+    let mut nonce = [0; 32];
+    hex::encode_to_slice(identity.nonce, &mut nonce).ok()?;
+    let nonce = std::str::from_utf8(&nonce).ok()?;
+    format!(
+        "{nonce}.{}.{}.{}",
+        identity.since.0, identity.sent_at.0, identity.attempt
+    )
+    .try_into()
+    .ok()
+}
+
+/// Returns the identity of a forwarded request: `Some(None)` if it has none, and `None` if it is malformed.
+pub fn decode_identity(headers: &HeaderMap) -> Option<Option<WriteIdentity>> {
+    let Some(value) = headers.get(X_WRITE) else {
+        return Some(None);
+    };
+    let (mut fields, mut nonce) = (value.to_str().ok()?.split('.'), [0; 16]);
+    hex::decode_to_slice(fields.next()?, &mut nonce).ok()?;
+    let identity = WriteIdentity {
+        nonce,
+        since: LogIndex(fields.next()?.parse().ok()?),
+        sent_at: LogIndex(fields.next()?.parse().ok()?),
+        attempt: fields.next()?.parse().ok()?,
+    };
+    fields.next().is_none().then_some(Some(identity))
+}
+
+/// Returns the response header for an attempt that has ended in this way, if it needs one.
+pub fn attempt_header(end: AttemptEnd) -> Option<(HeaderName, HeaderValue)> {
+    let text = match end {
+        AttemptEnd::Completed => "completed",
+        AttemptEnd::Declined => "declined",
+        AttemptEnd::Lost => "lost",
+        AttemptEnd::Refused => return None,
+    };
+    Some((X_ATTEMPT, HeaderValue::from_static(text)))
+}
+
+/// Removes the header of [`attempt_header`] from a response, and returns its meaning.
+pub(crate) fn take_attempt_end(headers: &mut HeaderMap) -> AttemptEnd {
+    match headers.remove(X_ATTEMPT).as_ref().map(HeaderValue::as_bytes) {
+        None => AttemptEnd::Refused,
+        Some(b"completed") => AttemptEnd::Completed,
+        Some(b"declined") => AttemptEnd::Declined,
+        Some(_) => AttemptEnd::Lost,
+    }
+}
