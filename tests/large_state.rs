@@ -276,7 +276,10 @@ impl Scenario<'_> {
     /// Waits until a server has applied all writes that were acknowledged so far.
     fn await_caught_up(&self, number: usize) -> Result<()> {
         wait_until(&format!("server-{number} to catch up"), STEP_TIMEOUT, || {
-            let response = self.cluster.server(number).get("/v1/kv/locks/0?consistent")?;
+            let response = self
+                .cluster
+                .server(number)
+                .get("/v1/kv/locks/0?consistent&noforward")?;
             Ok((response.status == 200).then_some(()))
         })
     }

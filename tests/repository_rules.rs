@@ -245,6 +245,7 @@ const NODE_MODULES: &[&str] = &[
     "member_settings",
     "event_broadcast",
     "client_agent",
+    "timer_handover",
     "subsystem_wiring",
     "pipeline",
     "peer_handler",

@@ -109,7 +109,7 @@ impl CertificateAuthority {
             KeyUsagePurpose::DigitalSignature,
         ];
         params.serial_number = Some(SerialNumber::from(serial));
-        params.not_before = now - Duration::minutes(1);
+        params.not_before = now - Duration::hours(1);
         params.not_after = now + ROOT_VALIDITY;
         let identity = format!("spiffe://{trust_domain}")
             .try_into()

@@ -409,7 +409,7 @@ pub struct Limits {
 /// Autopilot settings (the `autopilot` block).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AutopilotSettings {
-    /// Whether a server is removed after 10 seconds of silence, or the failure timeout if that is longer.
+    /// Whether a server is removed after the failure timeout.
     pub cleanup_dead_servers: bool,
     /// Maximum time without contact with the leader before a server is unhealthy.
     pub last_contact_threshold: Duration,

@@ -525,7 +525,7 @@ const GOSSIP_LAN: &[Key] = &[
     key("probe_interval", Duration,
         "on a server, the unit of the [failure timeout](../concepts/cluster.md#failure-detection)").default("1s"),
     key("probe_timeout", Duration, "lengthens the failure timeout if it exceeds `probe_interval`").default("500ms"),
-    key("suspicion_mult", Int, "the failure timeout is one more than this number of probe intervals").default("4"),
+    key("suspicion_mult", Int, "the failure timeout is one more than this number of probe intervals, and at least 10 seconds").default("4"),
     ignored("gossip_interval"),
     ignored("gossip_nodes"),
     ignored("retransmit_mult"),
@@ -533,7 +533,7 @@ const GOSSIP_LAN: &[Key] = &[
 
 #[rustfmt::skip]
 const AUTOPILOT: &[Key] = &[
-    key("cleanup_dead_servers", Bool, "remove a server after 10 seconds of silence, or the failure timeout if that is longer, if at least three voters remain").default("true"),
+    key("cleanup_dead_servers", Bool, "remove a server after the failure timeout, if at least three voters remain").default("true"),
     key("last_contact_threshold", Duration, "maximum time without contact with the leader before a server is considered unhealthy").default("200ms"),
     key("max_trailing_logs", Int, "maximum number of log entries that a server may lag behind before it is considered unhealthy").default("250"),
     key("min_quorum", Int, "number of servers below which autopilot does not remove dead servers").default("0"),

@@ -194,6 +194,7 @@ fn missing_builtin(
         Command::AclSet(AclSet {
             row: Some(row),
             is_new: true,
+            token_ttl_ns: 0,
         })
     };
     let missing_policy = POLICIES

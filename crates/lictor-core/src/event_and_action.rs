@@ -5,13 +5,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_proto::v1::SilentNode;
 use lictor_proto::{Command, LogIndex, RaftId, Term};
 use lictor_raft::{Input, LogPosition, Membership, Output, Proposal, ProposalId, ReadId};
-use lictor_session::SessionManager;
 
 use crate::{
     AclCheck, AclConfig, AutopilotInput, ClusterHealth, ClusterMembership, DueAclCommand, MemberRequest,
-    ReadPolicy,
+    ReadPolicy, RetiredTimers,
 };
 
 /// An input to [`crate::Server::step`].
@@ -34,10 +34,15 @@ pub enum Event {
     MembershipChanged(Arc<ClusterMembership>),
     /// The leader's expiry timers have been started, as [`Action::ArmTimers`] requested.
     TimersArmed(LeadershipEpoch),
+    /// The previous leader's timers have been continued; see [`crate::Timers::inherit`]. Holds the nodes that it found
+    /// silent.
+    TimersInherited(LeadershipEpoch, Vec<SilentNode>),
     /// The deadline of an expiry timer has moved earlier, so the timers must be checked again.
     TimerDue,
     /// The health data for an autopilot run, as [`Action::CollectHealth`] requested.
     HealthCollected(LeadershipEpoch, Box<AutopilotInput>),
+    /// The collection of health data waits for the apply stage. The runtime, which receives the heartbeats, is running.
+    HealthPending(LeadershipEpoch),
     /// ACLs are enabled, so this server must initialize them and reap expired tokens while it is the leader.
     /// Sent at startup and after each configuration reload.
     EnableAcls(AclConfig),
@@ -96,9 +101,9 @@ pub enum Action {
     UnpinSnapshot(u64),
     /// Respond to [`Event::QueryHealth`].
     ReportHealth(HealthCallback, Box<ClusterHealth>),
-    /// Free the expiry timers after this server has lost leadership, on a thread where that does not delay
-    /// requests.
-    DropTimers(Arc<SessionManager>),
+    /// This server has stopped serving as the leader. Send its timers to the next leader, and free them on a thread
+    /// where that does not delay requests.
+    RetireTimers(Box<RetiredTimers>),
     /// Log the nodes whose health is about to change, each with its new status, without blocking the Raft
     /// thread.
     LogHealthChanges(Vec<(String, String)>),

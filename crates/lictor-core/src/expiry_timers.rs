@@ -3,16 +3,17 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use lictor_proto::limits::CLEANUP_ROWS_MAX;
+use lictor_proto::limits::{CLEANUP_ROWS_MAX, TOMBSTONE_TTL};
 use lictor_proto::v1::{
     EvictQueueEntries, KvExpire, LockDelayExpire, ReapFairLocks, ReapTombstones, SessionDestroy,
+    TimerHandover,
 };
-use lictor_proto::{Command, ConsulIndex, MonoTime};
+use lictor_proto::{Command, ConsulIndex, MonoTime, Term};
 use lictor_session::{InitialTimers, KeyDeadlines, SessionManager};
 use lictor_state::{Effect, State};
 use parking_lot::Mutex;
 
-use crate::{LeadershipEpoch, StepContext};
+use crate::{Event, LeadershipEpoch, StepContext};
 
 /// Maximum number of expiries proposed in one step, so that a mass expiry does not starve client writes.
 const EXPIRIES_MAX: usize = 256;
@@ -42,6 +43,20 @@ pub struct Timers {
 struct TimersInner {
     epoch: LeadershipEpoch,
     manager: Option<SessionManager>,
+    /// The term of the last entry before this leader's own, if it is known.
+    previous_term: Option<Term>,
+}
+
+/// The conditions under which the leader polls its timers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Poll {
+    pub(crate) now: MonoTime,
+    /// Lock queue entries are evicted only if they were due at this time.
+    pub(crate) evict_by: MonoTime,
+    /// Whether the leader may propose commands now.
+    pub(crate) may_propose: bool,
+    /// Whether the cluster version permits ticks of the cluster clock.
+    pub(crate) has_clock: bool,
 }
 
 impl Timers {
@@ -52,23 +67,51 @@ impl Timers {
     }
 
     /// Starts the leader's timers for the sessions and lock queues in `state`, as [`crate::Action::ArmTimers`]
-    /// requests. Does nothing if the leadership `epoch` has ended.
-    pub fn arm(&self, epoch: LeadershipEpoch, state: &State, now: MonoTime) {
-        let manager = SessionManager::new(now, self.initial_timers(state));
+    /// requests. Does nothing if the leadership `epoch` has ended. `previous_term` is the term of the last entry before
+    /// this leader's own, if it is known.
+    pub fn arm(
+        &self,
+        epoch: LeadershipEpoch,
+        state: &State,
+        previous_term: Option<Term>,
+        now: impl Fn() -> MonoTime,
+    ) {
+        self.with_keys(|keys| keys.reconcile(state, now()));
+        let initial = InitialTimers::from_state(state);
+        let manager = SessionManager::new(now(), initial);
         let mut inner = self.leader.lock();
         if inner.epoch == epoch {
-            inner.manager = Some(manager);
+            (inner.manager, inner.previous_term) = (Some(manager), previous_term);
         }
     }
 
-    /// Restarts all timers with their full durations, because `state` was loaded as a whole: at startup, from
-    /// a Raft snapshot or by a restore.
+    /// Continues the timers of the previous leader. Returns the event to send, or `None` if the hand-over is refused.
+    ///
+    /// A leader serves only after it has committed an entry. If the sender's entries directly precede this leader's, then
+    /// no other server has acknowledged a renewal in between.
+    pub fn inherit(
+        &self,
+        handover: &TimerHandover,
+        state: &State,
+        now: impl Fn() -> MonoTime,
+    ) -> Option<Event> {
+        let mut inner = self.leader.lock();
+        let is_accepted = inner.previous_term == Some(Term(handover.term))
+            && inner.manager.as_mut()?.inherit(handover, state, now());
+        is_accepted.then(|| Event::TimersInherited(inner.epoch, handover.silent_nodes.clone()))
+    }
+
+    /// Rebuilds all timers, because `state` was loaded as a whole: at startup, from a Raft snapshot or by a restore.
     pub fn restart(&self, state: &State, now: impl Fn() -> MonoTime) {
-        let keys = KeyDeadlines::from_state(state, now());
+        let tombstone_ttl = self.tombstone_ttl.get().copied().unwrap_or(TOMBSTONE_TTL);
+        let mut keys = KeyDeadlines::from_state(state, tombstone_ttl, now());
         // Drop the old timers after the mutex is released.
-        drop(self.with_keys(|old| std::mem::replace(old, keys)));
+        drop(self.with_keys(|old| {
+            keys.keep_earlier(old);
+            std::mem::replace(old, keys)
+        }));
         // Read the time under the mutex, so that no acknowledged renewal is later.
-        self.with(|manager| *manager = SessionManager::new(now(), self.initial_timers(state)));
+        self.with(|manager| *manager = SessionManager::new(now(), InitialTimers::from_state(state)));
     }
 
     /// Updates the timers from the effects of applied log entries. The effects must be in log order and
@@ -97,45 +140,49 @@ impl Timers {
     /// Removes and returns the session manager. Afterwards, [`Self::arm`] accepts only the leadership `epoch`
     /// given here.
     pub(crate) fn clear_for(&self, epoch: LeadershipEpoch) -> Option<SessionManager> {
-        std::mem::replace(&mut *self.leader.lock(), TimersInner { epoch, manager: None }).manager
+        let cleared = TimersInner {
+            epoch,
+            ..TimersInner::default()
+        };
+        std::mem::replace(&mut *self.leader.lock(), cleared).manager
     }
 
-    /// Returns the expiry commands that are due, and the next deadline. Returns no commands unless
-    /// `may_propose` is set. Lock queue entries are evicted only if they were due at `evict_by`.
+    /// Returns the commands that are due, and the next deadline.
     ///
     /// Never blocks: if a mutex is locked, the next deadline is in 1 ms. A timer whose command is lost becomes
     /// due again after a delay.
-    pub(crate) fn due(
-        &self,
-        now: MonoTime,
-        evict_by: MonoTime,
-        may_propose: bool,
-        context: StepContext<'_>,
-    ) -> (Vec<Command>, Option<MonoTime>) {
-        let (mut due, next) = self.due_in_manager(now, evict_by, may_propose, context);
-        let next_key = self.keys.try_lock().map_or(Some(now.plus_ms(1)), |mut keys| {
-            if may_propose && keys.next_deadline().is_some_and(|next| next <= now) {
-                take_due_keys(&mut keys, now, &mut due);
-            }
-            keys.next_deadline()
-        });
+    pub(crate) fn due(&self, poll: Poll, context: StepContext<'_>) -> (Vec<Command>, Option<MonoTime>) {
+        let (mut due, next) = self.due_in_manager(poll, context);
+        let next_key = self
+            .keys
+            .try_lock()
+            .map_or(Some(poll.now.plus_ms(1)), |mut keys| {
+                if poll.may_propose && keys.next_deadline().is_some_and(|next| next <= poll.now) {
+                    take_due_keys(&mut keys, poll.now, context, &mut due);
+                }
+                if poll.may_propose && poll.has_clock {
+                    due.extend(keys.due_clock_tick(None, poll.now).map(Command::ClockTick));
+                }
+                let next_tick = keys.next_clock_tick().filter(|_| poll.has_clock);
+                keys.next_deadline().into_iter().chain(next_tick).min()
+            });
         (due, next.into_iter().chain(next_key).min())
     }
 
-    fn initial_timers(&self, state: &State) -> InitialTimers {
-        InitialTimers {
-            tombstone_ttl: self.tombstone_ttl.get().copied(),
-            ..InitialTimers::from_state(state)
-        }
+    /// Returns a tick of the cluster clock if the last one is at least `interval` old. Never blocks.
+    pub(crate) fn clock_tick(&self, interval: Duration, now: MonoTime) -> Option<Command> {
+        let interval_ms = u64::try_from(interval.as_millis()).ok();
+        let tick = self.keys.try_lock()?.due_clock_tick(interval_ms, now);
+        tick.map(Command::ClockTick)
     }
 
-    fn due_in_manager(
-        &self,
-        now: MonoTime,
-        evict_by: MonoTime,
-        may_propose: bool,
-        context: StepContext<'_>,
-    ) -> (Vec<Command>, Option<MonoTime>) {
+    fn due_in_manager(&self, poll: Poll, context: StepContext<'_>) -> (Vec<Command>, Option<MonoTime>) {
+        let Poll {
+            now,
+            evict_by,
+            may_propose,
+            ..
+        } = poll;
         let mut inner = self.leader.try_lock();
         let Some(manager) = inner.as_mut().and_then(|inner| inner.manager.as_mut()) else {
             return (Vec::new(), Some(now.plus_ms(1)));
@@ -161,8 +208,8 @@ impl Timers {
     }
 }
 
-/// Appends the commands for the lock-delays and key TTLs that are due.
-fn take_due_keys(keys: &mut KeyDeadlines, now: MonoTime, due: &mut Vec<Command>) {
+/// Appends the commands for the timers in `keys` that are due.
+fn take_due_keys(keys: &mut KeyDeadlines, now: MonoTime, context: StepContext<'_>, due: &mut Vec<Command>) {
     let delays = keys.expired_lock_delays(now, DELAYS_MAX);
     if !delays.is_empty() {
         due.push(Command::LockDelayExpire(LockDelayExpire { delays }));
@@ -170,6 +217,16 @@ fn take_due_keys(keys: &mut KeyDeadlines, now: MonoTime, due: &mut Vec<Command>)
     let ttls = keys.expired_keys(now, EXPIRIES_MAX);
     if !ttls.is_empty() {
         due.push(Command::KvExpire(KvExpire { ttls }));
+    }
+    match keys.expired_tombstones(now) {
+        Some(index) if context.is_disk_full => keys.schedule_tombstone(index, now),
+        Some(index) => due.push(Command::ReapTombstones(ReapTombstones { index: index.0 })),
+        None => {}
+    }
+    match keys.expired_empty_queues(now) {
+        Some(index) if context.is_disk_full => keys.schedule_empty_queue(index, now),
+        Some(index) => due.push(Command::ReapFairLocks(ReapFairLocks { index: index.0 })),
+        None => {}
     }
 }
 
@@ -197,16 +254,6 @@ fn take_due(
     let entries = manager.expired_queue_entries(now, evict_by, QUEUE_DROPS_MAX, context.has_local_waiter);
     if !entries.is_empty() {
         due.push(Command::EvictQueueEntries(EvictQueueEntries { entries }));
-    }
-    match manager.expired_tombstones(now) {
-        Some(index) if context.is_disk_full => manager.schedule_tombstone(index, now),
-        Some(index) => due.push(Command::ReapTombstones(ReapTombstones { index: index.0 })),
-        None => {}
-    }
-    match manager.expired_empty_queues(now) {
-        Some(index) if context.is_disk_full => manager.schedule_empty_queue(index, now),
-        Some(index) => due.push(Command::ReapFairLocks(ReapFairLocks { index: index.0 })),
-        None => {}
     }
     due
 }

@@ -35,6 +35,7 @@ mod recent_writes;
 mod server;
 mod snapshot_pins;
 mod storage;
+mod timer_handover;
 mod write_attempts;
 
 pub use acl::{AclCheck, AclCheckInputs, AclConfig, DueAclCommand};
@@ -57,10 +58,11 @@ pub use membership::local_member::{
     MemberContext, MemberEffect, PeerProcesses,
 };
 pub use membership::survey::Survey;
-pub use membership::{ALIVE_WITHIN, FAILURE_TIMEOUT_MIN};
+pub use membership::{ALIVE_WITHIN, FAILURE_TIMEOUT_MIN, UNREACHABLE_AFTER};
 pub use read_index::ReadPolicy;
 pub use read_watermark::{ReadWatermark, WatermarkStore, Watermarks};
 pub use recent_writes::{Admission, RecentWrites, RememberedResult};
 pub use server::Server;
 pub use storage::{BootstrapStore, CheckpointError, CheckpointStore, Volume, WriteSet};
+pub use timer_handover::RetiredTimers;
 pub use write_attempts::{Attempt, AttemptEnd, Verdict, WriteAttempts, WriteStatus};

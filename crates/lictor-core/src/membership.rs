@@ -21,9 +21,13 @@ use std::time::Duration;
 
 /// A server is considered alive if its last contact is more recent than this.
 pub const ALIVE_WITHIN: Duration = Duration::from_secs(1);
-/// The default and the minimum of the failure timeout: the silence after which a server is declared failed. It is far
-/// above the election timeout, because the server's sessions are invalidated with it.
-pub const FAILURE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+/// The default and the minimum of the failure timeout: the silence after which a server or client agent is declared
+/// failed. Its sessions are invalidated with it, so it covers a network blip and an agent's move to another server.
+pub const FAILURE_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+
+/// A server is reported as unreachable to operators after this silence.
+pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
+
 /// A gap this long between two observations means that the observer stalled. Messages that it missed during a stall are
 /// not evidence that a peer has failed.
 const STALL_THRESHOLD: Duration = Duration::from_secs(2);

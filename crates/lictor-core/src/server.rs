@@ -19,14 +19,16 @@ use prost::Message as _;
 
 use crate::acl::AclTasks;
 use crate::apply_horizon::ApplyHorizon;
+use crate::expiry_timers::Poll;
 use crate::membership::autopilot::{Autopilot, AutopilotPlan, Requests};
 use crate::proposal_batcher::{InflightStatus, Origin, ProposalBatcher};
 use crate::proposal_window::ProposalWindow;
 use crate::read_index::ReadIndexQueue;
 use crate::snapshot_pins::SnapshotPins;
+use crate::timer_handover::Reign;
 use crate::{
     Action, AutopilotInput, ClusterHealth, ClusterMembership, DueAclCommand, Event, LeadershipEpoch,
-    MemberRequest, ProposeError, ReadPolicy, Role, StepContext, Survey, Timers,
+    MemberRequest, ProposeError, ReadPolicy, RetiredTimers, Role, StepContext, Survey, Timers,
 };
 
 /// Delay before the leader sends followers a new commit index in a message of its own. It is longer than a
@@ -39,6 +41,9 @@ const BATCH_BYTES: usize = 4 << 20;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time that a leader waits for a leadership transfer during shutdown.
 const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+/// A longer time without a leader does not count towards the removal of a failed agent.
+const OUTAGE_MIN: Duration = Duration::from_secs(3);
+
 /// Interval between autopilot runs.
 const AUTOPILOT_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before the leader retries a due expiry or autopilot run that is blocked, unless an event arrives
@@ -71,6 +76,7 @@ pub struct Server<R: LogReader> {
     /// End of the leader lease, before which no other server can become leader.
     lease: Option<MonoTime>,
     role: Role,
+    role_since: Duration,
     /// Index of the first entry of this server's term, while it is the leader.
     no_op: Option<LogIndex>,
     epoch: LeadershipEpoch,
@@ -90,9 +96,9 @@ pub struct Server<R: LogReader> {
 struct LeaderState {
     /// Whether [`Action::ArmTimers`] has been emitted to start the expiry timers.
     is_arm_requested: bool,
-    /// The in-flight ReadIndex request that verifies leadership. `is_confirmed` is set when it succeeds.
-    verify_request: Option<ReadId>,
-    is_confirmed: bool,
+    /// The in-flight ReadIndex request that verifies leadership, and its start. That becomes `confirmed_at` when it succeeds.
+    verify_request: Option<(ReadId, MonoTime)>,
+    confirmed_at: Option<MonoTime>,
     /// Last log index and size in bytes of each unapplied batch of the leader's own proposals, such as
     /// expiries.
     internal_batches: VecDeque<(LogIndex, usize)>,
@@ -101,6 +107,7 @@ struct LeaderState {
     /// behind them.
     cleanup_batches: VecDeque<(LogIndex, usize)>,
     apply_horizon: ApplyHorizon,
+    reign: Option<Reign>,
     autopilot: Autopilot,
     member_requests: Requests,
     /// Time of the next autopilot run, and the log index that must be applied before it. `None` while a run
@@ -112,6 +119,17 @@ struct LeaderState {
 }
 
 impl LeaderState {
+    /// Returns whether the next autopilot run may start. A run that waits for the apply stage does not count as a stall.
+    fn is_autopilot_due(&mut self, applied: LogIndex, now: Duration) -> bool {
+        let Some((at, after)) = self.next_autopilot_run else {
+            return false;
+        };
+        if at <= now && after > applied {
+            self.autopilot.record_run(now);
+        }
+        (at <= now || self.member_requests.needs_survey()) && after <= applied
+    }
+
     /// Returns the command that ages the history of keys, if one is due.
     fn history_tick(&mut self, context: StepContext<'_>) -> Option<Command> {
         let aged_at = self.history_aged_at.get_or_insert(context.now);
@@ -152,6 +170,7 @@ impl<R: LogReader> Server<R> {
             commit_notify_at: None,
             lease: None,
             role: Role::NoLeader,
+            role_since: now,
             no_op: None,
             epoch: LeadershipEpoch::default(),
             leader_state: LeaderState::default(),
@@ -305,11 +324,21 @@ impl<R: LogReader> Server<R> {
             Event::HealthCollected(epoch, autopilot_input) if epoch == self.epoch => {
                 self.run_autopilot(&autopilot_input);
             }
+            Event::HealthPending(epoch) if epoch == self.epoch => {
+                self.leader_state.autopilot.record_run(self.now);
+            }
+            Event::TimersInherited(epoch, silent_nodes) if epoch == self.epoch => {
+                self.leader_state.autopilot.inherit(silent_nodes);
+            }
             Event::EnableAcls(config) => self.acl.enable(config),
             Event::AclsChecked(epoch, due) if epoch == self.epoch => self.finish_acl_check(due.as_deref()),
             // Nothing to do: every step checks the timers, and results from an earlier epoch are ignored.
-            Event::TimerDue | Event::TimersArmed(_) | Event::HealthCollected(..) | Event::AclsChecked(..) => {
-            }
+            Event::TimerDue
+            | Event::TimersArmed(_)
+            | Event::TimersInherited(..)
+            | Event::HealthPending(_)
+            | Event::HealthCollected(..)
+            | Event::AclsChecked(..) => {}
             Event::SnapshotPinned(id, position, members) => match self.pins.follower(id) {
                 Some(to) => {
                     let descriptor = SnapshotDescriptor { id }.encode_to_vec();
@@ -385,16 +414,32 @@ impl<R: LogReader> Server<R> {
     /// leader state, and publishes `role`.
     fn start_new_epoch(&mut self, role: Role) {
         self.epoch.0 += 1;
-        let timers = self.timers.clear_for(self.epoch);
-        self.actions.extend(timers.map(Arc::new).map(Action::DropTimers));
-        for id in std::mem::take(&mut self.leader_state).member_requests.into_ids() {
+        let manager = self.timers.clear_for(self.epoch);
+        let old = std::mem::take(&mut self.leader_state);
+        let retired = manager.map(|manager| RetiredTimers {
+            manager,
+            // A stopping server exits before it could reach its successor.
+            reign: old.reign.filter(|_| role != Role::Stopping),
+            silent_nodes: old.autopilot.into_silent_nodes(),
+        });
+        for id in old.member_requests.into_ids() {
             self.reject(id, ProposeError::NoLeader);
         }
         self.set_role(role);
+        // This follows the new role, so that no heartbeat is acknowledged after the hand-over.
+        self.actions
+            .extend(retired.map(Box::new).map(Action::RetireTimers));
     }
 
     fn set_role(&mut self, role: Role) {
         if self.role != role && self.role != Role::Stopping {
+            let lasted = self
+                .now
+                .saturating_sub(std::mem::replace(&mut self.role_since, self.now));
+            if self.role == Role::NoLeader && lasted > OUTAGE_MIN {
+                let lasted_ms = MonoTime::from_elapsed(lasted).0;
+                self.timers.with_keys(|keys| keys.record_outage(lasted_ms));
+            }
             self.role = role;
             self.actions.push(Action::SetRole(role));
         }
@@ -407,13 +452,9 @@ impl<R: LogReader> Server<R> {
     }
 
     fn finish_read_index(&mut self, id: ReadId, index: Option<LogIndex>) {
-        if self
-            .leader_state
-            .verify_request
-            .take_if(|verify_request| *verify_request == id)
-            .is_some()
-        {
-            self.leader_state.is_confirmed = index.is_some();
+        let own = &mut self.leader_state.verify_request;
+        if let Some((_, started_at)) = own.take_if(|(request, _)| *request == id) {
+            self.leader_state.confirmed_at = index.map(|_| started_at);
         } else {
             self.read_index.finish(id);
             self.actions.push(Action::ReadIndexFinished(id, index));
@@ -451,12 +492,10 @@ impl<R: LogReader> Server<R> {
         self.actions.extend(acl_check.map(Action::CheckAcls));
         // A leader that was paused may have been deposed and would consider all peers and sessions dead. So
         // it acts only under a valid lease or after a ReadIndex request has confirmed its leadership.
-        let is_verified =
-            std::mem::take(&mut leader_state.is_confirmed) || self.lease.is_some_and(|until| millis < until);
-        let has_request = leader_state.member_requests.needs_survey();
-        let is_autopilot_due = leader_state
-            .next_autopilot_run
-            .is_some_and(|(at, after)| (at <= self.now || has_request) && after <= applied);
+        let leased_at = self.lease.filter(|until| millis < *until).map(|_| millis);
+        let verified_at = leased_at.or(leader_state.confirmed_at.take());
+        let is_verified = verified_at.is_some();
+        let is_autopilot_due = leader_state.is_autopilot_due(applied, self.now);
         if is_autopilot_due && is_verified {
             leader_state.next_autopilot_run = None;
             leader_state.autopilot.record_run(self.now);
@@ -467,10 +506,21 @@ impl<R: LogReader> Server<R> {
         // An eviction must not overtake a fair lock's renewal that waits for the apply stage or for the disk.
         let horizon = leader_state.apply_horizon.update(commit, applied, millis);
         let waiting_since = self.window.waiting_since().map(MonoTime::from_elapsed);
-        let evict_by = waiting_since.map_or(horizon, |since| since.min(horizon));
-        let (mut due, next) = self
-            .timers
-            .due(millis, evict_by, is_verified && has_capacity, context);
+        let poll = Poll {
+            now: millis,
+            evict_by: waiting_since.map_or(horizon, |since| since.min(horizon)),
+            may_propose: is_verified && has_capacity,
+            has_clock: self.membership.cluster_version() >= 2,
+        };
+        if let Some(verified_at) = verified_at.filter(|_| poll.has_clock) {
+            leader_state.reign = Some(Reign {
+                term,
+                applied,
+                verified_at,
+                evict_by: poll.evict_by.min(verified_at),
+            });
+        }
+        let (mut due, next) = self.timers.due(poll, context);
         if is_autopilot_due && is_verified {
             due.extend(leader_state.history_tick(context));
         }
@@ -478,17 +528,9 @@ impl<R: LogReader> Server<R> {
         due.extend((needs_cleanup && is_verified).then_some(Command::Cleanup(Cleanup {})));
         let next = next.map(|next| Duration::from_millis(next.0));
         let is_due = needs_cleanup || next.is_some_and(|next| next <= self.now);
-        self.schedule_leader_tasks(next, is_verified && has_capacity);
-        let leader_state = &mut self.leader_state;
-        if !is_verified
-            && leader_state.verify_request.is_none()
-            && (is_autopilot_due || is_due && has_capacity)
-        {
-            let id = *leader_state.verify_request.insert(self.read_index.next_id());
-            self.step_raft(Input::ReadIndex {
-                id,
-                allow_lease: false,
-            });
+        self.schedule_leader_tasks(next, poll.may_propose);
+        if !is_verified && (is_autopilot_due || is_due && has_capacity) {
+            self.verify_leadership();
         }
         let rows = due.iter().map(context.estimate_cleanup_rows).sum();
         self.propose_internal(due);
@@ -496,6 +538,18 @@ impl<R: LogReader> Server<R> {
             self.leader_state
                 .cleanup_batches
                 .push_back((self.raft.status().last, rows));
+        }
+    }
+
+    /// Starts a ReadIndex request for the leader's background work, unless one is in flight.
+    fn verify_leadership(&mut self) {
+        if self.leader_state.verify_request.is_none() {
+            let id = self.read_index.next_id();
+            self.leader_state.verify_request = Some((id, self.millis()));
+            self.step_raft(Input::ReadIndex {
+                id,
+                allow_lease: false,
+            });
         }
     }
 
@@ -558,7 +612,14 @@ impl<R: LogReader> Server<R> {
             self.transfer(None);
         } else if Arc::ptr_eq(&input.membership, &self.membership) {
             let requests = &mut leader_state.member_requests;
-            let plan = leader_state.autopilot.run(health, input, requests, self.now);
+            let mut plan = leader_state.autopilot.run(health, input, requests, self.now);
+            if let Some(interval) = plan
+                .clock_interval
+                .filter(|_| self.membership.cluster_version() >= 2)
+            {
+                plan.commands
+                    .extend(self.timers.clock_tick(interval, self.millis()));
+            }
             self.carry_out(plan);
         }
         // Delay the next autopilot run until this run's proposals are applied, so that it sees their effect.

@@ -1,6 +1,6 @@
-//! The monotonic clocks of a node, which the simulator can pause and skew.
+//! The clocks of a node. The simulator can pause and skew the monotonic ones.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lictor_proto::MonoTime;
 use rustix::time::{ClockId, clock_gettime};
@@ -59,6 +59,12 @@ impl Clock {
 /// and advances.
 pub(crate) fn now() -> Instant {
     tokio::time::Instant::now().into_std()
+}
+
+/// Returns the time of day as Unix time.
+pub(crate) fn unix_time_ns() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// Returns the time since boot, including time spent suspended.

@@ -48,6 +48,7 @@ mod sim_node;
 mod snapshot;
 mod state_hash_check;
 mod subsystem_wiring;
+mod timer_handover;
 mod transport;
 mod value_repair;
 mod write;

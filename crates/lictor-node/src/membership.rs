@@ -17,8 +17,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use lictor_core::{
     AutopilotConfig, AutopilotInput, ClusterHealth, ClusterMembership, Event, FAILURE_TIMEOUT_MIN,
-    HealthCallback, LeadershipEpoch, MemberRequest, MonitoredNodes, ProposeError, Survey, deregister_command,
-    former_servers, leave_command, updated_member,
+    HealthCallback, LeadershipEpoch, MemberRequest, MonitoredNodes, ProposeError, Survey, UNREACHABLE_AFTER,
+    deregister_command, former_servers, leave_command, updated_member,
 };
 use lictor_proto::RaftId;
 use lictor_proto::v1::{Join, JoinReply, ProbeReply, ProbeRequest, Removal, RemovalKind, ServerRow};
@@ -37,6 +37,10 @@ use crate::write::{Precondition, Proposer};
 /// Timeout for a probe. It covers the slowest supported link, and is shorter than the pause that autopilot takes for a
 /// stall of its own.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1250);
+
+/// Interval at which a collection of health data reports that it waits for the apply stage. Autopilot would otherwise take
+/// the wait for a stall of the leader, and forget how long each agent has been silent.
+const PENDING_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Changes and monitors the set of servers in the cluster.
 #[derive(Debug)]
@@ -180,10 +184,10 @@ impl Members {
         FAILURE_TIMEOUT_MIN.max(self.configured_failure_timeout.get().copied().unwrap_or_default())
     }
 
-    /// Returns whether this server has heard from `peer` within the default failure timeout.
+    /// Returns whether this server has heard from `peer` within [`UNREACHABLE_AFTER`].
     pub(crate) fn is_reachable(&self, peer: RaftId) -> bool {
         let since_contact = self.transport.link_to(peer).since_contact;
-        peer == self.replica.me || since_contact.is_some_and(|ago| ago <= FAILURE_TIMEOUT_MIN)
+        peer == self.replica.me || since_contact.is_some_and(|ago| ago <= UNREACHABLE_AFTER)
     }
 
     /// Returns the effective autopilot settings: the replicated ones if set, otherwise the local
@@ -219,7 +223,16 @@ impl Members {
             let survey = members.survey(&membership).await;
             // Wait until all committed entries are applied. Otherwise a health update could re-register a
             // node whose removal is already committed. The wait fails only during shutdown.
-            let _ = raft_status.wait_applied(raft_status.commit_index()).await;
+            let (surveyed_at, commit) = (replica.clock.elapsed(), raft_status.commit_index());
+            while tokio::time::timeout(PENDING_REPORT_INTERVAL, raft_status.wait_applied(commit))
+                .await
+                .is_err()
+            {
+                if !raft_status.is_serving() {
+                    return;
+                }
+                replica.notify(Event::HealthPending(epoch));
+            }
             let view = replica.view();
             let me = ServerRow {
                 max_cluster_version: transport.max_cluster_version(),
@@ -246,6 +259,8 @@ impl Members {
                 autopilot: members.autopilot_config(),
                 failure_timeout: members.failure_timeout(),
                 reconnect_timeout: members.reconnect_timeout.get().copied().unwrap_or_default(),
+                survey_age: replica.clock.elapsed().saturating_sub(surveyed_at),
+                clock_ms: view.clock_ms(),
                 replaced_at: view.replaced_at(),
                 survey,
                 updated_members,

@@ -57,7 +57,7 @@ impl PeerHandler {
         Some(subsystems)
     }
 
-    /// Dispatches a greeting, a probe, or a join, leave or operator RPC.
+    /// Dispatches a greeting, a probe, a hand-over, or a join, leave or operator RPC.
     fn on_membership_rpc(
         subsystems: Arc<Subsystems>,
         from: &RemotePeer,
@@ -76,6 +76,9 @@ impl PeerHandler {
             }),
             rpc_kind::LEAVE => respond(body, |removal| async move {
                 leader_reply::encode(subsystems.members.handle_removal(removal).await)
+            }),
+            rpc_kind::TIMER_HANDOVER => respond(body, |handover| {
+                ready(leader_reply::encode(subsystems.handovers.receive(&handover)))
             }),
             rpc_kind::OPERATOR => respond(body, |operation| async move {
                 leader_reply::encode(subsystems.members.handle_operator(operation).await)
@@ -285,9 +288,12 @@ impl Handler for PeerHandler {
                 subsystems.broadcasts.handle_broadcast(body);
                 empty_response()
             }
-            rpc_kind::HELLO | rpc_kind::PROBE | rpc_kind::JOIN | rpc_kind::LEAVE | rpc_kind::OPERATOR => {
-                Self::on_membership_rpc(subsystems, from, kind, body)
-            }
+            rpc_kind::HELLO
+            | rpc_kind::PROBE
+            | rpc_kind::JOIN
+            | rpc_kind::LEAVE
+            | rpc_kind::OPERATOR
+            | rpc_kind::TIMER_HANDOVER => Self::on_membership_rpc(subsystems, from, kind, body),
             _ => Self::on_client_agent_rpc(subsystems, from, kind, body),
         }
     }

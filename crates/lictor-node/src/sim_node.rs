@@ -14,7 +14,7 @@ use lictor_core::{
 };
 use lictor_peer::{Handler as _, Identity as PeerIdentity, RemotePeer, Role as PeerRole};
 use lictor_proto::v1::ServerRow;
-use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
+use lictor_proto::{CLUSTER_VERSION_MAX, LogIndex, RaftId};
 use lictor_raft::{LogStore, LogWriter as _, Status};
 use lictor_state::State;
 use uuid::Uuid;
@@ -40,6 +40,8 @@ pub struct SimMember {
 impl SimMember {
     /// The kind of the RPC with which a leader begins its safety check.
     pub const PROBE: u16 = rpc_kind::PROBE;
+    /// The kind of the RPC that forwards a write with an identity.
+    pub const PROPOSE_ONCE: u16 = rpc_kind::PROPOSE_ONCE;
     /// The kind of the RPC that reads a stored value for another server.
     pub const FETCH_VALUE: u16 = rpc_kind::FETCH_VALUE;
 
@@ -190,6 +192,11 @@ impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
     pub fn has_lease(&self) -> bool {
         let replica = self.node.replica();
         replica.raft_status.has_lease(|| replica.clock.now())
+    }
+
+    /// Returns the index that this server reports to its client agents, if its cluster deduplicates writes.
+    pub fn writes_since(&self) -> Option<LogIndex> {
+        self.node.replica().writes_since()
     }
 
     /// Returns the read watermark (the highest log position served to readers) that this server would load

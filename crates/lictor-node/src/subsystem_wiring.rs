@@ -20,6 +20,7 @@ use crate::snapshot::backup_progress::BackupProgress;
 use crate::snapshot::raft_snapshot::RaftSnapshots;
 use crate::snapshot::restore::Restorer;
 use crate::state_hash_check::ConsistencyChecker;
+use crate::timer_handover::Handovers;
 use crate::transport::Transport;
 use crate::value_repair::ValueRepairer;
 use crate::write::Proposer;
@@ -47,6 +48,7 @@ pub(crate) struct Subsystems {
     pub(crate) broadcasts: Arc<Broadcasts>,
     pub(crate) agents: Arc<AgentService>,
     pub(crate) issuer: Arc<CertificateIssuer>,
+    pub(crate) handovers: Arc<Handovers>,
 }
 
 impl Subsystems {
@@ -70,6 +72,7 @@ impl Subsystems {
         let broadcasts = Broadcasts::new(&transport);
         let agents = AgentService::new(&replica, &transport, &reads, &proposer, &keyrings, &broadcasts);
         let issuer = CertificateIssuer::new(&replica, &transport, &reads, &agents);
+        let handovers = Handovers::new(&replica, &transport, &agents.heartbeats);
         Self {
             replica,
             transport,
@@ -90,6 +93,7 @@ impl Subsystems {
             broadcasts,
             agents,
             issuer,
+            handovers,
         }
     }
 }

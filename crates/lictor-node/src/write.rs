@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::clock::now;
+use crate::clock::{now, unix_time_ns};
 use crate::published_state::Replica;
 use crate::read::{Consistency, Reads};
 use crate::transport::Transport;
@@ -179,6 +179,9 @@ impl Proposer {
             }
         };
         let mut command = command.ok_or(ProposeError::Unverifiable)?;
+        if let Some(grant) = self.recent.earlier_grant(&command) {
+            return Ok(grant);
+        }
         // Only the log may refuse a repeat. After a `false` without an entry, a delayed attempt could still take the lock.
         let is_repeat = attempt.is_some_and(|attempt| attempt.is_repeat);
         if let Some(result) = self.precheck(&mut command, detail, is_repeat).await? {
@@ -221,6 +224,9 @@ impl Proposer {
         if let Command::SessionCreate(SessionCreate { session: Some(row) }) = &*command {
             self.replicate_session_ttl_min().await?;
             session_ttl::check(row, self.replica.view().session_ttl_min())?;
+        }
+        if let Command::AclSet(set) = command {
+            set.start_token_ttl(unix_time_ns());
         }
         self.check_disk(command)?;
         if !matches!(

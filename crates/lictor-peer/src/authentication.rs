@@ -284,13 +284,19 @@ impl<'a> Authentication<'a> {
                 DIFFERENT_KEY.to_owned()
             }
             rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => UNTRUSTED_CA.to_owned(),
+            rustls::Error::InvalidCertificate(
+                CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
+            ) => "the peer's certificate is not valid yet; compare the clocks of the two hosts".to_owned(),
+            // TLS has one alert for both ends of the validity period.
+            rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => format!(
+                "the peer rejected this server's {credential}, because it has expired or is not valid yet by the peer's clock"
+            ),
             rustls::Error::NoCertificatesPresented => format!("the peer presented no {credential}"),
             rustls::Error::AlertReceived(
                 AlertDescription::AccessDenied
                 | AlertDescription::BadCertificate
                 | AlertDescription::UnknownCA
                 | AlertDescription::CertificateUnknown
-                | AlertDescription::CertificateExpired
                 | AlertDescription::UnsupportedCertificate
                 | AlertDescription::DecryptError,
             ) => format!("the peer rejected this server's {credential} ({error})"),

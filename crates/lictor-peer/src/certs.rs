@@ -331,14 +331,14 @@ pub fn expires_at(certificate: &[u8]) -> Option<i64> {
     Some(certificate.validity().not_after.timestamp())
 }
 
-/// Returns a random serial number and the parameters common to all certificates. Validity starts one minute
-/// in the past, to tolerate clock skew.
+/// Returns a random serial number and the parameters common to all certificates. Validity starts an hour
+/// in the past, so that a host whose clock is minutes behind accepts the certificate.
 fn base_params(days: u32) -> (Uuid, CertificateParams) {
     let serial = Uuid::new_v4();
     let now = OffsetDateTime::now_utc();
     let mut params = CertificateParams::default();
     params.serial_number = Some(SerialNumber::from_slice(serial.as_bytes()));
-    params.not_before = now - Duration::minutes(1);
+    params.not_before = now - Duration::hours(1);
     params.not_after = now + Duration::days(days.into());
     params.distinguished_name = rcgen::DistinguishedName::new();
     (serial, params)

@@ -217,7 +217,10 @@ pub fn check_not_expired(pair: &CertifiedKey) -> Result<(), SecurityError> {
         let validity = certificate.validity();
         trust::check_validity(certificate, UnixTime::now()).map_err(|error| {
             SecurityError::Unusable(match error {
-                CertificateError::NotValidYet => format!("{name} is not valid until {}", validity.not_before),
+                CertificateError::NotValidYet => format!(
+                    "{name} is not valid until {}; check the clock of this host",
+                    validity.not_before
+                ),
                 _ => format!("{name} expired on {}", validity.not_after),
             })
         })

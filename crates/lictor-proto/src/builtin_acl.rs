@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::v1::AclTokenRow;
+use crate::v1::{AclSet, AclTokenRow, acl_set};
 
 /// ID of the built-in `global-management` policy.
 pub const MANAGEMENT_POLICY_ID: [u8; 16] = 1u128.to_be_bytes();
@@ -29,5 +29,17 @@ impl AclTokenRow {
     /// Returns whether the token has expired at `now_ns`, which is Unix time.
     pub fn is_expired_at(&self, now_ns: u64) -> bool {
         self.expires_ns != 0 && self.expires_ns <= now_ns
+    }
+}
+
+impl AclSet {
+    /// Makes a token that was requested with a lifetime live from `now_ns`, which is Unix time.
+    pub fn start_token_ttl(&mut self, now_ns: u64) {
+        let ttl_ns = std::mem::take(&mut self.token_ttl_ns);
+        if let Some(acl_set::Row::Token(token)) = &mut self.row
+            && ttl_ns != 0
+        {
+            (token.created_ns, token.expires_ns) = (now_ns, now_ns.saturating_add(ttl_ns));
+        }
     }
 }

@@ -110,7 +110,7 @@ impl Command {
                 });
                 services.map(ServiceRow::min_cluster_version).max().unwrap_or(0)
             }
-            Self::CoordinateSet(_) => 2,
+            Self::CoordinateSet(_) | Self::ClockTick(_) => 2,
             _ if !self.earlier_request_ids().is_empty() => 2,
             _ => 0,
         }
@@ -215,6 +215,7 @@ impl Command {
             Self::KvHistoryPurge(_) => 102,
             Self::KvHistoryTick(_) => 103,
             Self::CoordinateSet(_) => 104,
+            Self::ClockTick(_) => 105,
         }
     }
 }

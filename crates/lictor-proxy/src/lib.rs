@@ -31,8 +31,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use http_body_util::combinators::UnsyncBoxBody;
-use hyper::Response;
 use hyper::header::CONTENT_TYPE;
+use hyper::{Response, StatusCode};
 use lictor_node::{Destination, hold_timeout};
 use lictor_proto::RaftId;
 use lictor_telemetry::Counter;
@@ -268,7 +268,13 @@ impl Proxy {
             .map_err(|error| conn_error(error.to_string()))?;
         tokio::select! {
             biased;
-            response = response => response.map_err(|error| conn_error(error.to_string())),
+            response = response => match response {
+                // A read gets this status for no other reason.
+                Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
+                    Err(conn_error("the server is shutting down".to_owned()))
+                }
+                response => response.map_err(|error| conn_error(error.to_string())),
+            },
             () = self.destination.changed(server) => Err(conn_error("lost connection to the server".to_owned())),
         }
     }

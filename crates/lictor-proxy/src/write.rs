@@ -67,7 +67,11 @@ impl Proxy {
             .progress
             .clone()
             .filter(|_| class == RequestClass::Small);
-        let deadline = forwarded.arrived + hold_timeout();
+        // A request may have waited for a lock on the server that now forwards it. That time was not spent looking for a server.
+        let deadline = match class {
+            RequestClass::Blocking => Instant::now(),
+            _ => forwarded.arrived,
+        } + hold_timeout();
         let mut attempts = Attempts {
             forwarded,
             class,
@@ -204,7 +208,9 @@ impl Attempts {
             }
             Verdict::Unknown => return unknown("the leader did not respond"),
             // A request that has waited for a lock has spent its time on a server, not looking for one.
-            Verdict::Retry if is_stopping && self.class == RequestClass::Blocking => {
+            Verdict::Retry
+                if self.class == RequestClass::Blocking && (is_stopping || end == AttemptEnd::Lost) =>
+            {
                 self.record_lost_connection();
             }
             Verdict::Retry if Instant::now() < self.deadline && self.forwarded.body.can_rewind() => {}

@@ -65,6 +65,11 @@ impl<K: Clone + Ord + Hash, V> DeadlineQueue<K, V> {
         (0..VISITS_PER_CALL_MAX).try_for_each(|_| step());
     }
 
+    /// Returns the items, in the order in which they are due.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
+        self.due.iter().filter_map(|(_, key)| Some((key, self.get(key)?)))
+    }
+
     pub(crate) fn next_deadline(&self) -> Option<MonoTime> {
         self.due.first().map(|(at, _)| *at).filter(|at| *at != NEVER)
     }

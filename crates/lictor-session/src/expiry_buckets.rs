@@ -28,6 +28,12 @@ impl ExpiryBuckets {
     }
 
     pub(crate) fn add(&mut self, index: ConsulIndex, now: MonoTime) {
+        // A follower takes no buckets, so it merges the expired ones.
+        if self.by_time.keys().nth(1).is_some_and(|second| *second <= now)
+            && let Some(expired) = self.take_expired(now)
+        {
+            self.by_time.insert(now, expired);
+        }
         let due = now
             .plus_ms(self.ttl_ms)
             .0
@@ -40,6 +46,15 @@ impl ExpiryBuckets {
     pub(crate) fn take_expired(&mut self, now: MonoTime) -> Option<ConsulIndex> {
         let later = self.by_time.split_off(&now.plus_ms(1));
         std::mem::replace(&mut self.by_time, later).into_values().max()
+    }
+
+    /// Makes the buckets cover the `newest` pending deletion. Empties them if there is none.
+    pub(crate) fn cover(&mut self, newest: Option<ConsulIndex>, now: MonoTime) {
+        match newest {
+            Some(index) if self.by_time.values().all(|covered| *covered < index) => self.add(index, now),
+            Some(_) => {}
+            None => self.by_time.clear(),
+        }
     }
 
     pub(crate) fn next_deadline(&self) -> Option<MonoTime> {

@@ -1,13 +1,24 @@
-//! [`KeyDeadlines`], the timers of lock-delays and key TTLs.
+//! [`KeyDeadlines`], the timers that every server runs.
+
+use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_proto::v1::{self, KvTtlRef, KvTxnOp, KvVerb, LockDelayRef, Txn, txn_op};
+use lictor_proto::limits::{FAIR_LOCK_NAME_BUCKET, FAIR_LOCK_NAME_TTL, TOMBSTONE_BUCKET, TOMBSTONE_TTL};
+use lictor_proto::v1::{self, ClockTick, KvTtlRef, KvTxnOp, KvVerb, LockDelayRef, Txn, txn_op};
 use lictor_proto::{Command, ConsulIndex, MonoTime};
-use lictor_state::{Effect, State};
+use lictor_state::{Effect, State, age_ms};
 
+use crate::clock_ticker::ClockTicker;
+use crate::expiry_buckets::ExpiryBuckets;
 use crate::key_timers::KeyTimers;
 
-/// Tracks the deadlines of lock-delays and key TTLs.
+/// Interval between ticks of the cluster clock while a key has a TTL or a lock-delay. A restart loses at most one.
+const TICK_INTERVAL_MS: u64 = 1000;
+
+/// A new leader derives all deadlines again if it has applied ticks this much faster than they were proposed.
+const CATCH_UP_MIN_MS: u64 = 250;
+
+/// Tracks the deadlines of lock-delays, key TTLs, tombstones and idle fair locks.
 ///
 /// Only log entries start these timers, so every server runs them, from the time at which it applied the
 /// entry. A new leader therefore continues them. No server applies an entry before it is committed, so no
@@ -16,28 +27,60 @@ use crate::key_timers::KeyTimers;
 pub struct KeyDeadlines {
     delays: KeyTimers,
     ttls: KeyTimers,
+    tombstones: ExpiryBuckets,
+    empty_queues: ExpiryBuckets,
+    clock: ClockTicker,
     applied_through: ConsulIndex,
+    /// The state's [`State::restored_at`]. An index identifies a write only between two restores.
+    restored_at: u64,
 }
 
 impl Default for KeyDeadlines {
     fn default() -> Self {
-        Self::from_state(&State::default(), MonoTime(0))
+        Self::from_state(&State::default(), TOMBSTONE_TTL, MonoTime(0))
     }
 }
 
 impl KeyDeadlines {
-    /// Creates a timer for every lock-delay and key TTL in a state that was loaded as a whole. Each runs for
-    /// its full duration from `now`, because the state does not record when it started.
-    pub fn from_state(state: &State, now: MonoTime) -> Self {
-        let delays = state.lock_delays();
-        let delays = delays.map(|row| (row.key.clone(), row.set_index, row.delay_ms));
-        let ttls = state.kv_ttls();
-        let ttls = ttls.map(|row| (row.key.clone(), row.set_index, row.ttl_ms));
-        Self {
-            delays: KeyTimers::from_rows(now, delays),
-            ttls: KeyTimers::from_rows(now, ttls),
+    /// Creates the timers of a state that was loaded as a whole. Lock-delays and key TTLs continue from their age on the
+    /// cluster clock. Tombstones are retained for `tombstone_ttl` from `now`.
+    pub fn from_state(state: &State, tombstone_ttl: Duration, now: MonoTime) -> Self {
+        let bucket = (tombstone_ttl / 30).clamp(Duration::from_millis(1), TOMBSTONE_BUCKET);
+        let mut deadlines = Self {
+            delays: KeyTimers::from_rows(now, remaining_delays(state)),
+            ttls: KeyTimers::from_rows(now, remaining_key_ttls(state)),
+            tombstones: ExpiryBuckets::new(tombstone_ttl, bucket),
+            empty_queues: ExpiryBuckets::new(FAIR_LOCK_NAME_TTL, FAIR_LOCK_NAME_BUCKET),
+            clock: ClockTicker::new(state.clock_ms(), now),
             applied_through: state.consul_index(state.applied().0),
+            restored_at: state.restored_at(),
+        };
+        deadlines.reconcile(state, now);
+        deadlines
+    }
+
+    /// Keeps the deadlines that `old` has for the same writes, where they are earlier. A follower that loads a Raft snapshot has
+    /// timed those writes more exactly than the cluster clock.
+    pub fn keep_earlier(&mut self, old: &Self) {
+        if self.restored_at == old.restored_at {
+            self.delays.keep_earlier(&old.delays);
+            self.ttls.keep_earlier(&old.ttls);
         }
+    }
+
+    /// Corrects the timers from `state`, whose effects have all been applied to them. A new leader calls this.
+    ///
+    /// A server that replays its log starts each timer long after its write. An earlier reap may also have been lost.
+    pub fn reconcile(&mut self, state: &State, now: MonoTime) {
+        if self.clock.take_gained_ms() >= CATCH_UP_MIN_MS {
+            self.delays.shorten(now, remaining_delays(state));
+            self.ttls.shorten(now, remaining_key_ttls(state));
+        }
+        let indexes = state.table_indexes();
+        let is_unreaped = indexes.tombstones > indexes.tombstone_horizon;
+        self.tombstones
+            .cover(is_unreaped.then_some(ConsulIndex(indexes.tombstones)), now);
+        self.empty_queues.cover(state.newest_idle_fair_lock(), now);
     }
 
     /// Updates the timers from the effects of applied log entries, which must be in log order.
@@ -60,6 +103,9 @@ impl KeyDeadlines {
                 Effect::KvTtlRemoved { key, set_index } => {
                     self.on_kv_ttl_removed(key, ConsulIndex(*set_index));
                 }
+                Effect::Tombstone { index } => self.schedule_tombstone(ConsulIndex(*index), now),
+                Effect::FairLockIdle { index } => self.schedule_empty_queue(ConsulIndex(*index), now),
+                Effect::ClockAdvanced { clock_ms } => self.clock.on_advanced(*clock_ms, now),
                 _ => {}
             }
         }
@@ -120,10 +166,58 @@ impl KeyDeadlines {
             .expired(now, max, |key, set_index| KvTtlRef { key, set_index })
     }
 
+    /// Schedules a tombstone for reaping. The caller also uses this to reschedule the result of
+    /// [`Self::expired_tombstones`] after a failed proposal.
+    pub fn schedule_tombstone(&mut self, index: ConsulIndex, now: MonoTime) {
+        self.tombstones.add(index, now);
+    }
+
+    /// Returns the index up to which tombstones should now be reaped. Each index is returned only once.
+    pub fn expired_tombstones(&mut self, now: MonoTime) -> Option<ConsulIndex> {
+        self.tombstones.take_expired(now)
+    }
+
+    /// Schedules the deletion of a fair lock whose last holder or waiter left at `index`. The caller also uses this to
+    /// reschedule the result of [`Self::expired_empty_queues`] after a failed proposal.
+    pub fn schedule_empty_queue(&mut self, index: ConsulIndex, now: MonoTime) {
+        self.empty_queues.add(index, now);
+    }
+
+    /// Returns the client-visible index up to which fair locks that have no holder or waiter should now be deleted. Each
+    /// index is returned only once.
+    pub fn expired_empty_queues(&mut self, now: MonoTime) -> Option<ConsulIndex> {
+        self.empty_queues.take_expired(now)
+    }
+
     /// Returns the earliest time at which an `expired_*` method may return an item.
     pub fn next_deadline(&self) -> Option<MonoTime> {
-        let deadlines = [self.delays.next_deadline(), self.ttls.next_deadline()];
+        let deadlines = [
+            self.delays.next_deadline(),
+            self.ttls.next_deadline(),
+            self.tombstones.next_deadline(),
+            self.empty_queues.next_deadline(),
+        ];
         deadlines.into_iter().flatten().min()
+    }
+
+    /// Returns the tick of the cluster clock that the caller must propose, if one is due. `interval_ms` is the interval
+    /// that the caller needs for timers of its own.
+    pub fn due_clock_tick(&mut self, interval_ms: Option<u64>, now: MonoTime) -> Option<ClockTick> {
+        self.clock.take_due(self.tick_interval_ms().or(interval_ms)?, now)
+    }
+
+    /// Records that this server had no leader for `duration_ms`. Its next tick reports that.
+    pub fn record_outage(&mut self, duration_ms: u64) {
+        self.clock.leaderless_ms = self.clock.leaderless_ms.saturating_add(duration_ms);
+    }
+
+    /// Returns the time at which the lock-delays and key TTLs need the next tick of the cluster clock.
+    pub fn next_clock_tick(&self) -> Option<MonoTime> {
+        Some(self.clock.due_at(self.tick_interval_ms()?))
+    }
+
+    fn tick_interval_ms(&self) -> Option<u64> {
+        (!self.delays.is_empty() || !self.ttls.is_empty()).then_some(TICK_INTERVAL_MS)
     }
 
     /// Checks a command's lock operations against the active lock-delays, and sets `checked_at` to the index
@@ -170,4 +264,24 @@ impl KeyDeadlines {
         txn.checked_at = checked_at;
         Ok(())
     }
+}
+
+/// Returns the key, the index and the remaining milliseconds of each lock-delay.
+fn remaining_delays(state: &State) -> impl Iterator<Item = (Bytes, u64, u64)> {
+    state.lock_delays().map(|row| {
+        let age_ms = age_ms(state.clock_ms(), row.started_ms);
+        (
+            row.key.clone(),
+            row.set_index,
+            row.delay_ms.saturating_sub(age_ms),
+        )
+    })
+}
+
+/// Returns the key, the index and the remaining milliseconds of each key TTL.
+fn remaining_key_ttls(state: &State) -> impl Iterator<Item = (Bytes, u64, u64)> {
+    state.kv_ttls().map(|row| {
+        let age_ms = age_ms(state.clock_ms(), row.started_ms);
+        (row.key.clone(), row.set_index, row.ttl_ms.saturating_sub(age_ms))
+    })
 }

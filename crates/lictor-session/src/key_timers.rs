@@ -12,8 +12,7 @@ use crate::{NAMES_MAX_BYTES, PROPOSAL_RETRY_MS, round_up_deadline};
 pub(crate) struct KeyTimers(DeadlineQueue<Bytes, (ConsulIndex, MonoTime)>);
 
 impl KeyTimers {
-    /// Creates timers from `(key, set_index, duration_ms)` rows. Each runs for its full duration, because its
-    /// start time is unknown.
+    /// Creates timers from `(key, set_index, remaining_ms)` rows.
     pub(crate) fn from_rows(now: MonoTime, rows: impl Iterator<Item = (Bytes, u64, u64)>) -> Self {
         Self(DeadlineQueue::from_items(rows.map(|(key, set_index, ms)| {
             let deadline = now.plus_ms(ms);
@@ -27,6 +26,31 @@ impl KeyTimers {
     pub(crate) fn set(&mut self, key: Bytes, set_index: ConsulIndex, deadline: MonoTime) {
         self.0
             .insert(key, round_up_deadline(deadline), (set_index, deadline));
+    }
+
+    /// Moves timers forward to the time that `(key, set_index, remaining_ms)` rows give them, if that is earlier.
+    pub(crate) fn shorten(&mut self, now: MonoTime, rows: impl Iterator<Item = (Bytes, u64, u64)>) {
+        for (key, set_index, ms) in rows {
+            self.move_forward(key, ConsulIndex(set_index), now.plus_ms(ms));
+        }
+    }
+
+    /// Moves timers forward to the deadlines that `other` has for the same writes, if those are earlier.
+    pub(crate) fn keep_earlier(&mut self, other: &Self) {
+        for (key, (set_index, deadline)) in other.0.iter() {
+            self.move_forward(key.clone(), *set_index, *deadline);
+        }
+    }
+
+    fn move_forward(&mut self, key: Bytes, set_index: ConsulIndex, deadline: MonoTime) {
+        let is_earlier = |(set, old): &(ConsulIndex, MonoTime)| *set == set_index && deadline < *old;
+        if self.0.get(&key).is_some_and(is_earlier) {
+            self.set(key, set_index, deadline);
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.len() == 0
     }
 
     /// Removes the key's timer, unless a write after `set_index` has replaced it.

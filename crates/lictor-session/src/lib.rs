@@ -7,12 +7,13 @@
 //!
 //! ```text
 //! apply thread ──effects────────────────> ┌────────────────┐ ──expired_sessions──────> SessionDestroy
-//! clients ──renew───────────────────────> │ SessionManager │ ──expired_tombstones────> ReapTombstones
-//! servers ──active and departed waiters─> └────────────────┘ ──expired_queue_entries─> EvictQueueEntries
+//! clients ──renew───────────────────────> │ SessionManager │ ──expired_queue_entries─> EvictQueueEntries
+//! servers ──active and departed waiters─> └────────────────┘ ──hand_over─────────────> the next leader
 //!
 //! apply thread ──effects────────────────> ┌────────────────┐ ──expired_lock_delays───> LockDelayExpire
 //! lock commands <──check_lock───────────> │  KeyDeadlines  │ ──expired_keys──────────> KvExpire
-//!                                         └────────────────┘
+//!                                         │                │ ──expired_tombstones────> ReapTombstones
+//!                                         └────────────────┘ ──due_clock_tick────────> ClockTick
 //!                                  next_deadline: when to poll again
 //! ```
 //!
@@ -40,8 +41,8 @@
 //! # Correctness
 //!
 //! * A session never expires before its deadline, which is two TTLs after its last renewal, or one for an
-//!   exact TTL. A new leader does not know the last renewal, so it counts from its election. Test:
-//!   `sessions_expire_on_time_and_never_early`.
+//!   exact TTL. A new leader counts from its election, unless its predecessor hands over the remaining
+//!   time. Test: `sessions_expire_on_time_and_never_early`.
 //! * Renewals take precedence over expiries: the caller submits all queued renewals before it calls
 //!   [`SessionManager::expired_sessions`]. After a stall of the process or machine, a grace period lets
 //!   renewals in socket buffers arrive too. Test: `renewals_take_precedence_after_a_stall`.
@@ -55,8 +56,10 @@
 //!   request, or one served by an unreachable server, therefore keeps the entry alive, even across a leader
 //!   change. Test: `entry_is_evicted_once_all_callers_have_left`.
 
+mod clock_ticker;
 mod deadline_queue;
 mod expiry_buckets;
+mod handover;
 mod key_deadlines;
 mod key_timers;
 mod lock_queue_leases;
@@ -67,6 +70,7 @@ mod stall_detector;
 mod tests;
 mod timer_updates;
 
+pub use handover::HANDOVER_TIMERS_MAX;
 pub use key_deadlines::KeyDeadlines;
 pub use manager::{InitialTimers, RemainingTtls, SessionManager};
 pub use session_timers::{RenewOutcome, SessionTtl};

@@ -9,7 +9,7 @@
 //! believe that it holds the lock, so the entry is evicted immediately, even after a leader change.
 
 use lictor_proto::limits::FAIR_LOCK_WAITER_TTL;
-use lictor_proto::v1::QueueEntryRef;
+use lictor_proto::v1::{LeaseHandover, QueueEntryRef};
 use lictor_proto::{MonoTime, RaftId};
 use lictor_state::QueueLease;
 
@@ -34,6 +34,8 @@ struct LeaseTimer {
     departed: Vec<(RaftId, u64)>,
     /// When the lock queue entry expires unless it is renewed.
     deadline: MonoTime,
+    /// Whether the lease has been started or renewed since the election.
+    is_restarted: bool,
 }
 
 impl LeaseTimer {
@@ -78,9 +80,43 @@ impl QueueLeases {
             stall: StallDetector::new(now),
         };
         for lease in leases {
-            queues.start_lease(&lease, now);
+            let mut entry = LeaseTimer {
+                lease,
+                departed: Vec::new(),
+                deadline: NEVER,
+                is_restarted: false,
+            };
+            if !entry.is_abandoned() {
+                entry.deadline = entry.full_deadline(now);
+            }
+            queues.schedule(entry);
         }
         queues
+    }
+
+    /// Returns the leases that remained at `measured_at`.
+    pub(crate) fn hand_over(&self, measured_at: MonoTime) -> impl Iterator<Item = LeaseHandover> {
+        // The successor learns by itself which requests have left. Another may join before that.
+        let running = self.entries.iter().filter(move |(_, entry)| {
+            !entry.is_abandoned() && entry.deadline < entry.full_deadline(measured_at)
+        });
+        running.map(move |(index, entry)| LeaseHandover {
+            index: *index,
+            lease: entry.lease.lease,
+            is_holder: entry.lease.is_holder,
+            remaining_ms: entry.deadline.ms_since(measured_at),
+        })
+    }
+
+    /// Moves a lease's deadline forward, unless it has been renewed since the previous leader measured it.
+    pub(crate) fn inherit(&mut self, old: &LeaseHandover, deadline: MonoTime) {
+        let is_later = self.entries.get(&old.index).is_some_and(|entry| {
+            let is_same = (entry.lease.lease, entry.lease.is_holder) == (old.lease, old.is_holder);
+            is_same && !entry.is_restarted && entry.deadline > deadline
+        });
+        if is_later && let Some(entry) = self.entries.remove(&old.index) {
+            self.schedule(LeaseTimer { deadline, ..entry });
+        }
     }
 
     /// Starts or restarts the expiry timer of a lock queue entry. An entry whose requests have all left keeps
@@ -94,6 +130,7 @@ impl QueueLeases {
             lease,
             departed,
             deadline,
+            is_restarted: true,
         };
         if !entry.is_abandoned() {
             entry.deadline = entry.full_deadline(now);
@@ -113,7 +150,7 @@ impl QueueLeases {
             let found = self.entries.get_mut(&index);
             if let Some(entry) = found.filter(|entry| !entry.lease.is_holder && !entry.is_abandoned()) {
                 // The deadline queue is corrected lazily, when the old deadline comes due.
-                entry.deadline = entry.full_deadline(now);
+                (entry.deadline, entry.is_restarted) = (entry.full_deadline(now), true);
             }
         }
     }
@@ -164,7 +201,7 @@ impl QueueLeases {
                 return None;
             }
             if !entry.lease.is_holder && !entry.is_abandoned() && has_local_waiter(*index) {
-                entry.deadline = entry.full_deadline(now);
+                (entry.deadline, entry.is_restarted) = (entry.full_deadline(now), true);
             }
             if entry.deadline > due_by {
                 return Some(round_up_deadline(entry.deadline));

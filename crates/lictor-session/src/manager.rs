@@ -1,33 +1,22 @@
 //! [`SessionManager`], which holds the expiry timers that only the leader runs.
 
-use std::time::Duration;
-
-use lictor_proto::limits::{FAIR_LOCK_NAME_BUCKET, FAIR_LOCK_NAME_TTL, TOMBSTONE_BUCKET, TOMBSTONE_TTL};
 use lictor_proto::v1::{QueueEntryRef, SessionSilence};
-use lictor_proto::{ConsulIndex, MonoTime, RaftId, SessionId};
+use lictor_proto::{MonoTime, RaftId, SessionId};
 use lictor_state::QueueLease;
 
-use crate::expiry_buckets::ExpiryBuckets;
 use crate::lock_queue_leases::QueueLeases;
 use crate::session_timers::SessionTimers;
 use crate::{RenewOutcome, SessionTtl};
 
-/// The sessions, tombstones and lock queue entries for which a new leader must start timers, all read from
+/// The sessions and lock queue entries for which a new leader must start timers, all read from
 /// the state at one applied index.
 #[derive(Debug, Clone, Default)]
 pub struct InitialTimers {
     /// All sessions, with their TTLs.
     pub sessions: Vec<(SessionId, SessionTtl)>,
-    /// The highest index of any unreaped tombstone.
-    pub tombstone: Option<ConsulIndex>,
-    /// How long tombstones are retained, or `None` for the default.
-    pub tombstone_ttl: Option<Duration>,
     /// The lease (TTL period) of every holder and waiter of a fair lock (FIFO lock with a TTL), and of every
     /// waiter for a KV lock.
     pub queues: Vec<QueueLease>,
-    /// The highest client-visible index at which the last holder or waiter left a fair lock (FIFO lock with a
-    /// TTL). Such unused locks are deleted after a delay.
-    pub empty_queue: Option<ConsulIndex>,
     /// The index of the last snapshot restore, or 0.
     pub restored_index: u64,
 }
@@ -38,10 +27,10 @@ pub struct InitialTimers {
 /// which the [`InitialTimers`] were read.
 #[derive(Debug)]
 pub struct SessionManager {
-    sessions: SessionTimers,
-    tombstones: ExpiryBuckets,
-    queues: QueueLeases,
-    empty_queues: ExpiryBuckets,
+    pub(crate) sessions: SessionTimers,
+    pub(crate) queues: QueueLeases,
+    /// The time at which this leader took over.
+    pub(crate) started_at: MonoTime,
     restored_index: u64,
 }
 
@@ -70,24 +59,12 @@ impl RemainingTtls<'_> {
 
 impl SessionManager {
     /// Creates a manager with a timer for every item in `initial`. Each timer runs for its full duration from
-    /// `now`, because the previous leader's deadlines are not replicated.
+    /// `now`, until [`Self::inherit`] shortens it.
     pub fn new(now: MonoTime, initial: InitialTimers) -> Self {
-        let ttl = initial.tombstone_ttl.unwrap_or(TOMBSTONE_TTL);
-        let bucket = (ttl / 30).clamp(Duration::from_millis(1), TOMBSTONE_BUCKET);
-        let mut tombstones = ExpiryBuckets::new(ttl, bucket);
-        if let Some(index) = initial.tombstone {
-            tombstones.add(index, now);
-        }
-        let mut empty_queues = ExpiryBuckets::new(FAIR_LOCK_NAME_TTL, FAIR_LOCK_NAME_BUCKET);
-        if let Some(index) = initial.empty_queue {
-            empty_queues.add(index, now);
-        }
-        let sessions = SessionTimers::from_sessions(now, initial.sessions);
         Self {
-            sessions,
-            tombstones,
+            sessions: SessionTimers::from_sessions(now, initial.sessions),
             queues: QueueLeases::from_leases(now, initial.queues),
-            empty_queues,
+            started_at: now,
             restored_index: initial.restored_index,
         }
     }
@@ -108,12 +85,6 @@ impl SessionManager {
         self.sessions.remove(id);
     }
 
-    /// Schedules a tombstone for reaping. The caller also uses this to reschedule the result of
-    /// [`Self::expired_tombstones`] after a failed proposal.
-    pub fn schedule_tombstone(&mut self, index: ConsulIndex, now: MonoTime) {
-        self.tombstones.add(index, now);
-    }
-
     /// Starts or restarts the expiry timer of a lock queue entry: a holder or waiter of a fair lock (FIFO
     /// lock with a TTL), or a waiter for a KV lock.
     pub fn on_queue_lease(&mut self, lease: &QueueLease, now: MonoTime) {
@@ -123,13 +94,6 @@ impl SessionManager {
     /// Stops the expiry timer of a holder or waiter that was removed from its lock queue.
     pub fn on_queue_entry_removed(&mut self, index: u64) {
         self.queues.remove(index);
-    }
-
-    /// Schedules the deletion of a fair lock (FIFO lock with a TTL) whose last holder or waiter left at
-    /// `index`. The caller also uses this to reschedule the result of [`Self::expired_empty_queues`] after a
-    /// failed proposal.
-    pub fn schedule_empty_queue(&mut self, index: ConsulIndex, now: MonoTime) {
-        self.empty_queues.add(index, now);
     }
 
     /// Restarts the expiry timers of the given lock queue entries, because a server has reported that open
@@ -194,26 +158,10 @@ impl SessionManager {
         self.queues.expired(now, due_by, max, has_local_waiter)
     }
 
-    /// Returns the client-visible index up to which fair locks (FIFO locks with a TTL) that have no holder or
-    /// waiter should now be deleted. Each index is returned only once.
-    pub fn expired_empty_queues(&mut self, now: MonoTime) -> Option<ConsulIndex> {
-        self.empty_queues.take_expired(now)
-    }
-
-    /// Returns the index up to which tombstones should now be reaped. Each index is returned only once.
-    pub fn expired_tombstones(&mut self, now: MonoTime) -> Option<ConsulIndex> {
-        self.tombstones.take_expired(now)
-    }
-
     /// Returns the earliest time at which any `expired_*` method may return an item. The time is in the past
     /// if an earlier call left due items unprocessed.
     pub fn next_deadline(&self) -> Option<MonoTime> {
-        let deadlines = [
-            self.sessions.next_deadline(),
-            self.tombstones.next_deadline(),
-            self.queues.next_deadline(),
-            self.empty_queues.next_deadline(),
-        ];
+        let deadlines = [self.sessions.next_deadline(), self.queues.next_deadline()];
         deadlines.into_iter().flatten().min()
     }
 

@@ -1,7 +1,7 @@
 //! Session TTL timers and renewals.
 
 use lictor_proto::limits::SESSION_TTL_MULTIPLIER;
-use lictor_proto::v1::{SessionSilence, SilenceStart};
+use lictor_proto::v1::{SessionHandover, SessionSilence, SilenceStart};
 use lictor_proto::{MonoTime, SessionId};
 
 use crate::deadline_queue::DeadlineQueue;
@@ -98,6 +98,32 @@ impl SessionTimers {
                 round_up_deadline(ttl.deadline_from(now)),
                 SessionTimer::new(ttl, now, SilenceStart::Creation),
             );
+        }
+    }
+
+    /// Returns the lifetimes that remained at `measured_at`.
+    pub(crate) fn hand_over(&self, measured_at: MonoTime) -> impl Iterator<Item = SessionHandover> {
+        self.by_id.iter().filter_map(move |(id, session)| {
+            let remaining_ms = session.deadline.ms_since(measured_at);
+            (remaining_ms < session.ttl.lifetime_ms()).then(|| SessionHandover {
+                id: id.0.to_vec().into(),
+                remaining_ms,
+                since: session.since.into(),
+            })
+        })
+    }
+
+    /// Moves a session's deadline forward, unless the session has been renewed since the election.
+    pub(crate) fn inherit(&mut self, id: SessionId, deadline: MonoTime, since: SilenceStart) {
+        let is_later =
+            |session: &&SessionTimer| session.since == SilenceStart::Takeover && session.deadline > deadline;
+        if let Some(session) = self.by_id.get(&id).filter(is_later) {
+            let session = SessionTimer {
+                deadline,
+                since,
+                ..*session
+            };
+            self.by_id.insert(id, round_up_deadline(deadline), session);
         }
     }
 

@@ -8,6 +8,7 @@ use proptest::prelude::*;
 
 use crate::{InitialTimers, KeyDeadlines, RenewOutcome, SessionManager, SessionTtl};
 
+mod elapsed_time;
 mod lock_queue_leases;
 
 const BATCH: usize = 256;
@@ -367,7 +368,7 @@ fn timers_of_a_loaded_state_run_in_full() {
         state.apply(LogIndex(index), Term(1), &command, &mut Effects::default());
     }
 
-    let mut manager = KeyDeadlines::from_state(&state, at(500));
+    let mut manager = KeyDeadlines::from_state(&state, lictor_proto::limits::TOMBSTONE_TTL, at(500));
 
     assert_eq!(manager.check_lock(&key, at(1_499)), None);
     assert_eq!(manager.check_lock(&key, at(1_500)), Some(ConsulIndex(5)));
@@ -448,7 +449,7 @@ fn removing_an_earlier_lock_delay_keeps_a_later_one() {
 
 #[test]
 fn tombstones_are_reaped_in_buckets_after_their_ttl() {
-    let mut manager = leader();
+    let mut manager = KeyDeadlines::default();
     manager.schedule_tombstone(ConsulIndex(10), at(1));
     manager.schedule_tombstone(ConsulIndex(11), at(29_000));
     manager.schedule_tombstone(ConsulIndex(20), at(31_000));
@@ -459,19 +460,6 @@ fn tombstones_are_reaped_in_buckets_after_their_ttl() {
     assert_eq!(manager.expired_tombstones(at(930_000)), None);
     assert_eq!(manager.expired_tombstones(at(2_000_000)), Some(ConsulIndex(20)));
     assert_eq!(manager.next_deadline(), None);
-}
-
-#[test]
-fn new_leader_reaps_existing_tombstones() {
-    let mut manager = SessionManager::new(
-        at(0),
-        InitialTimers {
-            tombstone: Some(ConsulIndex(9)),
-            ..InitialTimers::default()
-        },
-    );
-
-    assert_eq!(manager.expired_tombstones(at(900_000)), Some(ConsulIndex(9)));
 }
 
 #[derive(Debug, Clone)]

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use lictor_proto::v1::SessionRow;
-use lictor_proto::{ConsulIndex, MonoTime, SessionId};
+use lictor_proto::{MonoTime, SessionId};
 use lictor_state::{Effect, QueueLease, State};
 
 use crate::{InitialTimers, SessionManager, SessionTtl};
@@ -12,8 +12,6 @@ use crate::{InitialTimers, SessionManager, SessionTtl};
 impl InitialTimers {
     /// Collects everything in `state` for which a new leader must start an expiry timer.
     pub fn from_state(state: &State) -> Self {
-        let indexes = state.table_indexes();
-        let unreaped = indexes.tombstones > indexes.tombstone_horizon;
         let session = |row: &Arc<SessionRow>| {
             let ttl = SessionTtl {
                 ms: row.ttl_ms,
@@ -23,14 +21,11 @@ impl InitialTimers {
         };
         Self {
             sessions: state.sessions().filter_map(session).collect(),
-            tombstone: unreaped.then_some(ConsulIndex(indexes.tombstones)),
-            tombstone_ttl: None,
             queues: state
                 .fair_lock_entries()
                 .map(|row| QueueLease::new(row))
                 .chain(state.lock_waiters().map(|row| QueueLease::from_waiter(row)))
                 .collect(),
-            empty_queue: state.newest_idle_fair_lock(),
             restored_index: state.meta().restored_index,
         }
     }
@@ -56,14 +51,15 @@ impl SessionManager {
                 Effect::QueueLease(lease) => self.on_queue_lease(lease, now),
                 Effect::QueueEntryRemoved { index } => self.on_queue_entry_removed(*index),
                 // Acquiring a lock changes no timer by itself: the waiter's removal from the lock queue is
-                // reported as a separate effect. `KeyDeadlines` handles lock-delays and key TTLs.
+                // reported as a separate effect. `KeyDeadlines` handles the other effects.
                 Effect::LockGranted { .. }
                 | Effect::LockDelaySet { .. }
                 | Effect::LockDelayRemoved { .. }
                 | Effect::KvTtlSet { .. }
-                | Effect::KvTtlRemoved { .. } => {}
-                Effect::FairLockIdle { index } => self.schedule_empty_queue(ConsulIndex(*index), now),
-                Effect::Tombstone { index } => self.schedule_tombstone(ConsulIndex(*index), now),
+                | Effect::KvTtlRemoved { .. }
+                | Effect::ClockAdvanced { .. }
+                | Effect::FairLockIdle { .. }
+                | Effect::Tombstone { .. } => {}
             }
         }
     }

@@ -2,6 +2,7 @@
 //! first violation.
 
 mod acl;
+mod availability;
 mod disk_space;
 mod durability;
 mod fair_lock_leases;
@@ -14,8 +15,11 @@ pub mod membership;
 mod raft;
 mod reference_model;
 mod values;
+mod writes;
 
 pub(crate) use acl::{AclChecker, INITIAL_MANAGEMENT};
+pub(crate) use availability::FAULT_MAX_MS;
+pub use availability::{AvailabilityChecker, ElapsedChecker};
 pub(crate) use disk_space::{DiskChecker, Probe, check_disk_fits};
 pub use durability::DurabilityChecker;
 pub use fencing::{Acquisition, FencingChecker};
@@ -26,6 +30,8 @@ pub use raft::RaftChecker;
 pub use reference_model::ReferenceModel;
 pub(crate) use reference_model::state_hash;
 pub(crate) use values::{check_value_read, check_values_at_rest, check_values_durable};
+pub(crate) use writes::NUMBERED_PREFIX;
+pub use writes::{WriteChecker, WriteResult};
 
 /// A description of a violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]

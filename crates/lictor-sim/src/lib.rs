@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! seed ─> scheduler ─┬─ servers: lictor-core in lictor-node, with simulated threads and a simulated disk
-//!                    ├─ network: delay, loss, duplication, reordering, partitions (also one-way)
+//!                    ├─ network: delay, loss, duplication, reordering, partitions (also one-way), lost responses
 //!                    ├─ faults: power loss, kills, pauses, slow disks, stalled apply, clock drift, lost machines,
 //!                    │          full disks, truncated and corrupt files, long delays, snapshot restores,
 //!                    │          slow and failing reads of values, scaling, moves, wipes, copies of servers
@@ -17,7 +17,9 @@
 //! and RocksDB, and the clock is tokio's paused clock. These invariants are checked after each step:
 //!
 //! * Each term has at most one leader, logs match, and no lease overlaps with a later leader.
-//! * No acknowledged write is lost.
+//! * No acknowledged write is lost. No write is applied twice, and its client gets its real result.
+//! * While at most one server is faulty, no request fails at another server or at a client agent. Elections and restarts
+//!   then delay an expiry only within the documented bounds.
 //! * No membership change costs the quorum, one identity is one process, no server enters a cluster unasked, and a
 //!   member that a quorum hears from is not declared failed.
 //! * States are equal at equal indexes, and indexes never decrease.

@@ -23,6 +23,7 @@ pub(crate) struct Network {
     stalled: BTreeMap<(u64, u64), Micros>,
     pub(crate) loss: Option<Loss>,
     pub(crate) long_delays: Option<LongDelays>,
+    pub(crate) resets: Option<Resets>,
     /// The delay of every packet while the links are slow.
     pub(crate) slow_link_delay: Micros,
     /// While set, Raft snapshots arrive late or not at all.
@@ -51,7 +52,23 @@ pub(crate) struct LongDelays {
     pub(crate) random: SplitMix,
 }
 
+/// The rate at which a connection is reset while a request is on it. The request still arrives, sometimes much later.
+#[derive(Debug)]
+pub(crate) struct Resets {
+    pub(crate) permille: u64,
+    pub(crate) random: SplitMix,
+}
+
 impl Network {
+    /// Decides whether a request loses its response, and returns the delay with which it then arrives.
+    pub(crate) fn reset(&mut self) -> Option<Micros> {
+        let Resets { permille, random } = self.resets.as_mut()?;
+        (random.below(1000) < *permille).then(|| match random.below(3) {
+            0 => random.below(LONG_DELAY_MAX),
+            _ => random.below(5_000),
+        })
+    }
+
     /// Returns the delay that every packet has at the time `now`.
     pub(crate) fn link_delay(&self, now: Micros) -> Micros {
         self.slow_link_delay * (now / SLOW_LINK_PERIOD % 2)

@@ -27,12 +27,13 @@ use lictor_core::Link;
 use lictor_node::{
     AclCheckInputs, AclConfig, AutopilotConfig, Node, PeerTransport as _, ReadWatermark, SimMember, SimNode,
 };
-use lictor_proto::v1::{NodeRow, Register, ServiceRow};
+use lictor_proto::v1::{Entry, NodeRow, ProposeRequest, Register, ServiceRow};
 use lictor_proto::{CLUSTER_VERSION_MAX, Command, LogIndex, RaftId};
 use lictor_raft::{
     EntryKind, LogEntry, LogPosition, LogReader as _, LogStore as _, MemLog, SimDisk, SplitMix, Status,
 };
 use lictor_state::State;
+use prost::Message as _;
 
 use crate::invariants::{
     CheckResult, INITIAL_MANAGEMENT, InvariantViolation, LockChecker, QueueChecker, RaftChecker,
@@ -82,6 +83,8 @@ pub(crate) enum ServerEvent {
     },
     /// The request with this ID failed, because its receiver is unreachable.
     Unreachable(u64),
+    /// The connection of the request with this ID was reset. The request may still arrive.
+    Reset(u64),
 }
 
 /// An action that a server requests from the simulator.
@@ -361,6 +364,7 @@ impl SimServer {
                         .map(ServerAction::Admitted),
                 );
             }
+            ServerEvent::Reset(request_id) => process.transport.reset(request_id),
             ServerEvent::Unreachable(request_id) => process.transport.complete(request_id, None),
         }
         self.after_step(context)
@@ -615,6 +619,11 @@ impl Process {
         self.sim_node.node()
     }
 
+    /// Returns the index that this server reports to its client agents, if its cluster deduplicates writes.
+    pub(crate) fn writes_since(&self) -> Option<LogIndex> {
+        self.sim_node.writes_since()
+    }
+
     /// Runs a task in this process until it completes or the process ends.
     pub(crate) fn spawn(&mut self, task: futures_util::future::BoxFuture<'static, ()>) {
         self.tasks.add(task);
@@ -677,7 +686,13 @@ impl Process {
                 kind,
                 body,
             } => {
-                let is_txn = matches!(Command::from_entry_bytes(body.clone()), Ok(Some(Command::Txn(_))));
+                let entry = match kind {
+                    SimMember::PROPOSE_ONCE => ProposeRequest::decode(body.clone())
+                        .ok()
+                        .and_then(|request| request.entry),
+                    _ => Entry::decode(body.clone()).ok(),
+                };
+                let is_txn = entry.is_some_and(|entry| matches!(entry.command, Some(Command::Txn(_))));
                 let mut response = self.member.handle_rpc(&packet.sender.server, kind, body);
                 if is_txn {
                     // The results of a forwarded transaction contain values.

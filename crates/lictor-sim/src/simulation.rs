@@ -13,6 +13,8 @@ mod packets;
 mod process_faults;
 mod profiles;
 mod recovery;
+mod repeated_writes;
+mod single_faults;
 mod snapshot_restore;
 mod stalls;
 mod values;
@@ -148,6 +150,9 @@ pub(crate) struct World {
     stats: RunStats,
     operator: Operator,
     lifetimes: Lifetimes,
+    writes: repeated_writes::RepeatedWrites,
+    /// Set in a run in which at most one server is faulty at a time.
+    single_faults: Option<single_faults::SingleFaults>,
     disks: disk_space::Disks,
     /// Clients send no requests before this time.
     quiet_until: Micros,
@@ -228,6 +233,8 @@ impl World {
             stats: RunStats::default(),
             operator: Operator::default(),
             lifetimes: Lifetimes::default(),
+            writes: repeated_writes::RepeatedWrites::default(),
+            single_faults: None,
             disks: disk_space::Disks::default(),
             quiet_until: 0,
             calm_until: 0,
@@ -256,6 +263,8 @@ impl World {
             self.schedule(at, Event::Client(client));
         }
         self.schedule(SECOND, Event::Lifetimes);
+        let random = &mut fork(&mut self.random);
+        self.later(SECOND, random, Self::step_repeated_writes);
         self.schedule(SECOND, Event::Operate);
         self.schedule(self.heals_at, Event::Heal);
         Ok(())

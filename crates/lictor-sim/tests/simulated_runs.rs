@@ -14,6 +14,16 @@ fn run_seed(profile: &Profile, seed: u64) -> Report {
         .unwrap_or_else(|failure| panic!("{failure}\nreplay with: {}", profile.replay_command(seed)))
 }
 
+fn run_all_profiles() -> RunStats {
+    let mut stats = RunStats::default();
+    for profile in PROFILES {
+        for seed in 1..=SEEDS {
+            stats.add(&run_seed(profile, seed).stats);
+        }
+    }
+    stats
+}
+
 /// Returns a description of each counter that does not exceed its bound.
 macro_rules! shortfalls {
     ($stats:ident: $($counter:ident > $bound:expr),* $(,)?) => {
@@ -28,12 +38,7 @@ macro_rules! shortfalls {
 /// If a counter falls short, find out why the event became rare, or raise its rate in a profile. Never lower a bound.
 #[test]
 fn invariants_hold_under_faults() {
-    let mut stats = RunStats::default();
-    for profile in PROFILES {
-        for seed in 1..=SEEDS {
-            stats.add(&run_seed(profile, seed).stats);
-        }
-    }
+    let mut stats = run_all_profiles();
 
     let mut shortfalls = shortfalls!(stats:
         elections > 40,
@@ -74,6 +79,9 @@ fn invariants_hold_under_faults() {
         repairing_reads > 5,
         history_rows > 150,
         requests_completed > 4000,
+        responses_lost > 500,
+        agent_repeats > 50,
+        single_faults > 10,
     );
     // The further runs count only for the events of their own profile.
     let membership = PROFILES

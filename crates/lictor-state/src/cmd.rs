@@ -3,6 +3,7 @@
 mod acl;
 mod catalog;
 mod cleanup;
+mod clock;
 mod cluster_migration;
 mod fair_lock;
 mod history;
@@ -154,6 +155,7 @@ impl<'a> Apply<'a> {
             Command::KvRetentionDelete(delete) => Ok(self.retention_delete(&delete.prefix)),
             Command::KvHistoryPurge(purge) => Ok(self.purge_history(&purge.prefix)),
             Command::KvHistoryTick(tick) => Ok(self.history_tick(*tick)),
+            Command::ClockTick(tick) => Ok(self.clock_tick(*tick)),
             // The caller hashes the state. The command itself changes nothing.
             Command::ComputeStateHash(_) => Ok(true),
             Command::PreparedQuerySet(set) => self.query_set(set),

@@ -198,6 +198,11 @@ pub enum Effect {
         /// The client-visible index at which the removed TTL was set.
         set_index: u64,
     },
+    /// The cluster clock advanced.
+    ClockAdvanced {
+        /// Its new reading.
+        clock_ms: u64,
+    },
     /// A tombstone was written and must be reaped later.
     Tombstone {
         /// The client-visible index of the tombstone.

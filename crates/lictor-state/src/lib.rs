@@ -37,6 +37,7 @@
 mod acl;
 mod btree;
 mod catalog_selection;
+mod cluster_clock;
 mod cmd;
 mod command_cost;
 mod command_outcome;
@@ -66,6 +67,7 @@ mod value_repair;
 
 pub use btree::prefix_end;
 pub use catalog_selection::RowCounts;
+pub use cluster_clock::{CLOCK_LEAD_MAX_MS, age_ms};
 pub use command_cost::{CopyLimitExceeded, bytes_copied_per_check};
 pub use command_outcome::{
     ApplyError, Dirty, Effect, Effects, Outcome, RowWrite, TxnError, TxnOutcome, TxnResult, WatchScope,
@@ -137,6 +139,8 @@ pub struct State {
     fair_locks: FairLockTables,
     acl: AclTables,
     acl_bootstrap_index: u64,
+    /// The reading of the cluster clock.
+    clock_ms: u64,
 }
 
 impl State {
@@ -194,6 +198,7 @@ impl State {
             fencing_floor: self.fencing_floor,
             session_ttl_min_ms: self.session_ttl_min_ms,
             acl_bootstrap_index: self.acl_bootstrap_index,
+            clock_ms: self.clock_ms,
             ..MetaRow::default()
         }
     }

@@ -87,6 +87,7 @@ impl Loader {
             fencing_floor: meta.fencing_floor,
             session_ttl_min_ms: meta.session_ttl_min_ms,
             acl_bootstrap_index: meta.acl_bootstrap_index,
+            clock_ms: meta.clock_ms,
             ..State::default()
         };
         state.indexes = meta.indexes.unwrap_or_default();

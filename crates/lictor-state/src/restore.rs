@@ -65,6 +65,9 @@ impl State {
         // snapshot.
         state.session_ttl_min_ms = self.session_ttl_min_ms;
         state.set_large_value_min_bytes(self.large_value_min_bytes());
+        // All timers start again. A server of release 0.1.0 drops the clock's readings, and must get the same state.
+        state.clock_ms = 0;
+        state.move_starts(|_| 0, |_| 0);
         let mut delays = IndexedTable::default();
         for delay in state.kv.lock_delays.iter() {
             delays.add(&Arc::new(LockDelayRow {

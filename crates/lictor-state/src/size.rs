@@ -131,15 +131,7 @@ impl State {
             }
             Command::KvLock(lock) => self.lock_growth(&lock.key, &lock.value),
             Command::KvUnlock(unlock) => self.release_growth(&unlock.key, &unlock.value),
-            Command::KvLockEnqueue(v1::KvLockEnqueue { lock: Some(lock), .. }) => {
-                // A waiter has its own copy of the key and the value, which stays in memory until it gets the lock.
-                let bytes = row_size_bytes(lock.key.len() + lock.value.len());
-                Growth {
-                    bytes,
-                    memory_bytes: bytes,
-                    ..self.lock_growth(&lock.key, &lock.value)
-                }
-            }
+            Command::KvLockEnqueue(v1::KvLockEnqueue { lock: Some(lock), .. }) => self.waiter_growth(lock),
             Command::Txn(txn) => txn
                 .ops
                 .iter()
@@ -183,6 +175,7 @@ impl State {
             | Command::KvRetentionDelete(_)
             | Command::KvHistoryPurge(_)
             | Command::KvHistoryTick(_)
+            | Command::ClockTick(_)
             | Command::CoordinateSet(_)
             | Command::SessionDestroy(_)
             | Command::SessionTtlMinSet(_)
@@ -261,6 +254,16 @@ impl State {
             Growth::default()
         } else {
             growth
+        }
+    }
+
+    /// A waiter has its own copy of the key and the value, which stays in memory until it gets the lock.
+    fn waiter_growth(&self, lock: &v1::KvLock) -> Growth {
+        let bytes = row_size_bytes(lock.key.len() + lock.value.len());
+        Growth {
+            bytes,
+            memory_bytes: bytes,
+            ..self.lock_growth(&lock.key, &lock.value)
         }
     }
 

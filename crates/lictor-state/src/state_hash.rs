@@ -43,6 +43,9 @@ impl State {
         if self.acl_bootstrap_index > 0 {
             hash.update(self.acl_bootstrap_index.to_le_bytes());
         }
+        if self.clock_ms > 0 {
+            hash.update(self.clock_ms.to_le_bytes());
+        }
         Some(hash.finalize())
     }
 }

@@ -262,7 +262,7 @@ impl Server {
             let has_leader =
                 response.status == 200 && response.json()?.as_str().is_some_and(|leader| !leader.is_empty());
             let target = format!(
-                "/v1/health/node/{}?token={}",
+                "/v1/health/node/{}?noforward&token={}",
                 self.node_config.name, self.options.token
             );
             let health = client.get(&target)?;

@@ -75,6 +75,18 @@ impl AgentHeartbeats {
         Some(now.saturating_sub(self.holders.get(&fold_name(name))?.last_heartbeat))
     }
 
+    /// Returns whether a heartbeat has arrived since an autopilot run found the agent silent.
+    pub(crate) fn has_returned(&self, name: &str) -> bool {
+        self.holders
+            .get(&fold_name(name))
+            .is_some_and(|holder| !holder.is_silence_noticed)
+    }
+
+    /// Has the next run examine an agent that the previous leader found silent.
+    pub fn suspect(&mut self, name: &str) {
+        self.suspects.insert(fold_name(name));
+    }
+
     /// Returns how many more agents are tracked than the catalog has.
     pub fn unregistered(&self, state: &State) -> usize {
         self.holders.len().saturating_sub(state.row_counts().agents)

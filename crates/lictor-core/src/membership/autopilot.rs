@@ -11,7 +11,7 @@ mod requests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use lictor_proto::v1::{AutopilotRow, Deregister, MembersContext, ServerRow};
+use lictor_proto::v1::{AutopilotRow, Deregister, MembersContext, ServerRow, SilentNode};
 use lictor_proto::{Command, RaftId};
 use lictor_raft::{DiskStatus, MemberChange, PeerProgress, ProposalId, ReplicationState};
 
@@ -25,9 +25,6 @@ pub use promotion::describe_promotion_blocker;
 pub use requests::MemberRequest;
 pub(crate) use requests::Requests;
 
-/// Silence after which a server is removed from the cluster (`cleanup_dead_servers`), unless the failure timeout is
-/// longer.
-const CLEANUP_AFTER_MIN: Duration = Duration::from_secs(10);
 /// Minimum number of voters that remain after a dead voter is removed. Fewer voters tolerate no failure, and
 /// keep fewer copies of the data.
 const CLEANUP_VOTERS_MIN: usize = 3;
@@ -35,7 +32,7 @@ const CLEANUP_VOTERS_MIN: usize = 3;
 /// Autopilot settings, as in Consul.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AutopilotConfig {
-    /// Whether a server is removed from the cluster after 10 seconds of silence, or the failure timeout if that is longer.
+    /// Whether a server is removed from the cluster after the failure timeout.
     pub cleanup_dead_servers: bool,
     /// Maximum time since the last contact with the leader for a server to count as healthy.
     pub last_contact_threshold: Duration,
@@ -113,6 +110,8 @@ pub(crate) struct AutopilotPlan {
     pub(crate) results: Vec<(ProposalId, Result<(), ProposeError>)>,
     /// Whether to transfer leadership, because the leader cannot remove itself.
     pub(crate) should_transfer: bool,
+    /// How often the cluster clock must advance for the removal of failed agents, if this run examined any.
+    pub(crate) clock_interval: Option<Duration>,
 }
 
 /// A membership change, and the deregistration of the nodes that it removes.
@@ -156,8 +155,18 @@ impl Autopilot {
         (health.survey, health.caught_up) = (self.survey.clone(), self.caught_up.clone());
     }
 
+    /// Continues to count the silence that the previous leader observed.
+    pub(crate) fn inherit(&mut self, nodes: Vec<SilentNode>) {
+        self.node_health.inherit(nodes);
+    }
+
+    /// Returns the nodes that are silent but not yet declared failed, for the next leader.
+    pub(crate) fn into_silent_nodes(self) -> Vec<(String, Duration)> {
+        self.node_health.into_silent_nodes()
+    }
+
     /// Records that autopilot is running, and resets its state after a stall. Called at the start and end of
-    /// each run. Returns whether it has stalled.
+    /// each run, and while a run waits for the apply stage. Returns whether it has stalled.
     pub(crate) fn record_run(&mut self, now: Duration) -> bool {
         let pause = now.saturating_sub(self.last_run.unwrap_or(now));
         if pause > STALL_THRESHOLD {
@@ -184,6 +193,12 @@ impl Autopilot {
             requests.expire(now, &mut plan);
             return plan;
         }
+        if input.survey_age > STALL_THRESHOLD {
+            // A member that responded so long ago may have stopped, so the survey permits no membership change.
+            self.node_health.update(input, self.observed_for, now, &mut plan);
+            requests.expire(now, &mut plan);
+            return plan;
+        }
         self.caught_up = self
             .catch_up
             .observe(&input.survey, &input.membership, input.replaced_at, now);
@@ -198,7 +213,7 @@ impl Autopilot {
         self.healthy_since = track_since(&self.healthy_since, healthy, now);
         let run = Run::new(&health, input, now);
         // A health update must not follow the deregistration of its node.
-        plan.commands = self.node_health.updates(&run, self.observed_for);
+        self.node_health.update(input, self.observed_for, now, &mut plan);
         if run.membership.members().is_joint() {
             return plan;
         }
@@ -258,10 +273,7 @@ impl Autopilot {
         (peers()
             .filter(|peer| peer.is_log_reverted && voters > 2)
             .find_map(demote))
-        .or_else(|| {
-            run.removable(timeout.max(CLEANUP_AFTER_MIN), voters)
-                .find_map(remove)
-        })
+        .or_else(|| run.removable(timeout, voters).find_map(remove))
         .or_else(|| {
             peers()
                 .filter(|peer| self.promotions.is_ready(peer.id))

@@ -81,6 +81,10 @@ pub struct AutopilotInput {
     pub reconnect_timeout: Duration,
     /// The responses to probes that were sent after [`crate::Action::CollectHealth`].
     pub survey: Survey,
+    /// How long the collection waited for the apply stage after the survey.
+    pub survey_age: Duration,
+    /// The leader's [`State::clock_ms`].
+    pub clock_ms: u64,
     /// The leader's [`State::replaced_at`].
     pub replaced_at: LogIndex,
     /// Updated records of the running members that have a new name, address or version.

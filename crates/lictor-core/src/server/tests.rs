@@ -157,7 +157,7 @@ impl Pair {
             Action::ArmTimers(epoch) => {
                 server
                     .timers
-                    .arm(epoch, &self.state, MonoTime::from_elapsed(self.now));
+                    .arm(epoch, &self.state, None, || MonoTime::from_elapsed(self.now));
                 return vec![(server_index, Event::TimersArmed(epoch))];
             }
             action if server_index == 0 => self.recorded.push(format!("{action:?}")),
@@ -180,6 +180,8 @@ impl Pair {
             membership,
             autopilot: Arc::default(),
             failure_timeout: crate::FAILURE_TIMEOUT_MIN,
+            survey_age: Duration::ZERO,
+            clock_ms: 0,
             reconnect_timeout: std::time::Duration::ZERO,
             survey: Survey::default(),
             replaced_at: LogIndex(0),

@@ -139,8 +139,17 @@ pub(crate) struct Reply {
     is_gzip_deferred: bool,
     /// The caller whose share of the limits the body uses if it is streamed.
     caller: Option<CallerId>,
-    /// Whether the reply is the result of a committed write.
-    is_committed: bool,
+    cause: Cause,
+}
+
+/// The event that a reply reports, where that changes how it is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Other,
+    /// A write has been committed.
+    Committed,
+    /// This server has no leader or is shutting down, so another one may succeed.
+    Unavailable,
 }
 
 impl Reply {
@@ -153,8 +162,18 @@ impl Reply {
             is_formatted: false,
             is_gzip_deferred: false,
             caller: None,
-            is_committed: false,
+            cause: Cause::Other,
         }
+    }
+
+    /// Marks an error whose cause is this server's: it has no leader, or is shutting down.
+    pub(crate) fn unavailable(mut self) -> Self {
+        self.cause = Cause::Unavailable;
+        self
+    }
+
+    pub(crate) fn is_unavailable(&self) -> bool {
+        self.cause == Cause::Unavailable
     }
 
     pub(crate) fn status(&self) -> StatusCode {
@@ -305,7 +324,7 @@ impl Reply {
 
     /// Marks the reply as the result of a committed write, which must not be replaced with a 429.
     pub(crate) fn committed(mut self) -> Self {
-        self.is_committed = true;
+        self.cause = Cause::Committed;
         self
     }
 
@@ -563,7 +582,7 @@ impl Reply {
         };
         if let Body::PendingList(list, _) = &mut body {
             list.caller = self.caller;
-            list.is_committed = self.is_committed;
+            list.is_committed = self.cause == Cause::Committed;
         }
         insert_policy(&mut headers, policy);
         if let Some(meta) = self.meta {

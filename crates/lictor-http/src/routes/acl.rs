@@ -94,6 +94,7 @@ async fn set(ctx: &RequestContext, permit: &Permit, row: acl_set::Row, is_new: b
         Command::AclSet(AclSet {
             row: Some(row),
             is_new,
+            token_ttl_ns: 0,
         }),
     )
     .await

@@ -178,6 +178,8 @@ enum ModuleError {
     Api(ApiError),
     /// The cluster has no space for the write.
     Full(EtcdError),
+    /// This server has no leader or is shutting down, so another one may succeed.
+    Unavailable(EtcdError),
 }
 
 impl From<EtcdError> for ModuleError {
@@ -196,7 +198,10 @@ impl From<ProposeError> for ModuleError {
     fn from(error: ProposeError) -> Self {
         match error {
             ProposeError::NoLeader | ProposeError::Stopping => {
-                Self::Etcd(EtcdError::new(EtcdErrorCode::DuringElection, ""))
+                Self::Unavailable(EtcdError::new(EtcdErrorCode::DuringElection, ""))
+            }
+            ProposeError::OutcomeUnknown => {
+                Self::Unavailable(EtcdError::new(EtcdErrorCode::RaftInternal, error.to_string()))
             }
             ProposeError::Overloaded | ProposeError::TooLarge(_) => Self::Api(error.into()),
             ProposeError::Storage(_) => {
@@ -213,6 +218,7 @@ fn into_api_result(result: Result<Reply, ModuleError>) -> Result<Reply, ApiError
         Ok(reply) => Ok(reply),
         Err(ModuleError::Etcd(etcd_error)) => Ok(etcd_error.into_reply()),
         Err(ModuleError::Full(etcd_error)) => Ok(etcd_error.into_reply().at_limit(STORAGE_LIMITS)),
+        Err(ModuleError::Unavailable(etcd_error)) => Ok(etcd_error.into_reply().unavailable()),
         Err(ModuleError::Api(error)) => Err(error),
     }
 }

@@ -134,7 +134,8 @@ const LISTED: &[Route] = &[
     route("/v1/agent/service/maintenance/", &[Put], LOCAL, to!(agent::maintenance_service)),
     // Catalog and health.
     route("/v1/catalog/register", &[Put], CLUSTER, to!(catalog::register)).once().summary("consul.catalog.register"),
-    route("/v1/catalog/deregister", &[Put], CLUSTER, to!(catalog::deregister)).once().summary("consul.catalog.deregister"),
+    route("/v1/catalog/deregister", &[Put], CLUSTER, to!(catalog::deregister)).removal(Put, || Reply::bool(true))
+        .summary("consul.catalog.deregister"),
     route("/v1/catalog/connect/", &[Get], CLUSTER, to!(catalog::connect_service)).discovery().cached(""),
     route("/v1/catalog/datacenters", &[Get], ONE_SERVER, to!(catalog::datacenters)).cached(""),
     route("/v1/catalog/nodes", &[Get], CLUSTER, to!(catalog::nodes)).discovery().enterprise(Partitions),

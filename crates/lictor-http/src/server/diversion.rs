@@ -2,7 +2,7 @@
 //!
 //! A server keeps a copy of each request that needs its state to be current. If it starts to lag before the handler has
 //! finished, it abandons the handler and forwards the copy. A write keeps its identity, so it is applied once even if the
-//! handler has sent it already. Stale reads and snapshots stay with this server.
+//! handler has sent it already. Stale reads, snapshots and requests with `?noforward` stay with this server.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -16,6 +16,7 @@ use hyper::http::request::Parts;
 use lictor_http_transport::{Caller, RequestProgress};
 use lictor_node::{
     AttemptEnd, Consistency, LagSignal, Node, OutgoingWrite, ProposeError, RequestWrite, TunnelPeer,
+    WriteStatus,
 };
 use lictor_proxy::{
     BodyBudget, ForwardError, ForwardedRequest, ForwardedWrite, Proxy, ReplayBody, RequestClass,
@@ -26,6 +27,7 @@ use tokio::sync::Semaphore;
 
 use super::forwarding;
 use super::request_defaults::Hold;
+use super::request_timing::Trace;
 use crate::request::acl::RequestAuthorizer;
 use crate::request::api_state::ApiState;
 use crate::request::context::{RequestContext, Verb, X_TOKEN};
@@ -63,6 +65,8 @@ struct DivertedWrite {
     /// `None` if the request cannot be repeated, so that it is forwarded only instead of starting its handler.
     identity: Option<Arc<RequestWrite>>,
     progress: Option<Arc<RequestProgress>>,
+    /// Whether this server's `rpc_rate` applies to the request, and is left to the handler.
+    is_rate_left_to_handler: bool,
 }
 
 impl Diverter {
@@ -80,7 +84,9 @@ impl Diverter {
     pub(super) fn accepts(ctx: &RequestContext) -> bool {
         let (route, query) = (ctx.route, ctx.query());
         let is_stale = || {
-            let may_read = ctx.verb == Verb::Get || route.body == BodyKind::Transaction;
+            // With ACLs, even a stale transaction needs a current state for its token.
+            let may_read =
+                ctx.verb == Verb::Get || route.body == BodyKind::Transaction && !ctx.api.acl.is_enabled();
             may_read
                 && (route.is_cached(ctx.param(), query)
                     || matches!(read_options::consistency(query), Ok(Consistency::Stale)))
@@ -93,6 +99,7 @@ impl Diverter {
             && ctx.caller.peer() != Some(TunnelPeer::Server)
             && ctx.api.node.can_divert()
             && !is_stale()
+            && !query.has("noforward")
             && (is_repeatable() || ctx.api.node.is_lagging() && !query.has("import"))
     }
 
@@ -128,6 +135,8 @@ impl Diverter {
                 body: ctx.record_body(&self.bodies)?,
                 identity,
                 progress: parts.extensions.get().cloned(),
+                is_rate_left_to_handler: !ctx.caller.is_agent()
+                    && ctx.route.policy.rate.is_left_to_handler(ctx.verb, ctx.query()),
             })),
         };
         Some(Box::new(Diversion {
@@ -150,6 +159,7 @@ impl Diversion {
     pub(super) fn poll(
         slot: &mut Option<Box<Self>>,
         handler: &mut HandlerFuture,
+        trace: &mut Trace,
         cx: &mut Context<'_>,
     ) -> Option<BoxFuture<'static, Response<Body>>> {
         let is_due = Pin::new(&mut slot.as_mut()?.signal).poll(cx).is_ready();
@@ -163,6 +173,9 @@ impl Diversion {
             .ok()?;
         if this.write.as_ref().is_some_and(|write| !write.body.can_rewind()) {
             return None;
+        }
+        if this.class == RequestClass::Blocking {
+            trace.ignore_latency();
         }
         // Dropping a request in a lock queue would give up the position that the forwarded one takes over.
         let handler = std::mem::replace(handler, Box::pin(std::future::pending()));
@@ -207,6 +220,15 @@ impl Diversion {
             return forwarding::with_agent_headers(api, to_response(route, response));
         };
         let write = *write;
+        // A write that the handler has sent was admitted already.
+        let is_unsent = write
+            .identity
+            .as_ref()
+            .is_none_or(|identity| identity.status() == WriteStatus::NotApplied);
+        if write.is_rate_left_to_handler && is_unsent && api.admit_rate(false, None).is_err() {
+            self.request
+                .set_header(X_ABOVE_RPC_RATE, HeaderValue::from_static("1"));
+        }
         let is_relayed = write
             .identity
             .as_ref()

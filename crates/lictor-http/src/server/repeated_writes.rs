@@ -80,7 +80,9 @@ pub(super) fn run(
 }
 
 fn attempt_end(route: &Route, status: WriteStatus, result: &Result<Reply, ApiError>) -> AttemptEnd {
-    let is_unavailable = result.as_ref().is_err_and(ApiError::is_unavailable);
+    let is_unavailable = result
+        .as_ref()
+        .map_or_else(ApiError::is_unavailable, Reply::is_unavailable);
     match status {
         // Another attempt would not end the doubt either.
         WriteStatus::Abandoned => AttemptEnd::Refused,

@@ -80,8 +80,8 @@ impl Future for ResponseFuture {
     type Output = Response<Body>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Self::Handler(handler, diversion, ..) = &mut *self
-            && let Some(forwarded) = Diversion::poll(diversion, handler, cx)
+        if let Self::Handler(handler, diversion, .., trace) = &mut *self
+            && let Some(forwarded) = Diversion::poll(diversion, handler, trace, cx)
             && let Self::Handler(.., cors_headers, trace) = std::mem::replace(&mut *self, Self::Ready(None))
         {
             *self = Self::Forwarded(forwarded, cors_headers, trace);

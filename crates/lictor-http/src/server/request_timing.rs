@@ -85,6 +85,11 @@ impl Trace {
         }
     }
 
+    /// Records that the request may now block on another server, where its wait cannot be told from its latency.
+    pub(crate) fn ignore_latency(&mut self) {
+        self.records_latency = false;
+    }
+
     pub(crate) fn api(&self) -> &ApiState {
         &self.api
     }

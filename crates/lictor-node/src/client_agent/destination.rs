@@ -132,7 +132,7 @@ impl Destination {
     /// Returns whether this process knows any server, so that waiting for one can succeed.
     pub fn knows_servers(&self) -> bool {
         match &self.0 {
-            Target::Upstream(upstream) => !upstream.known_servers().is_empty(),
+            Target::Upstream(upstream) => upstream.has_known_a_server(),
             Target::Leader(_) => true,
         }
     }

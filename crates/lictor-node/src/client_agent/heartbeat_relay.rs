@@ -14,7 +14,7 @@ use lictor_proto::RaftId;
 use lictor_proto::v1::{AgentAlive, AgentAliveBatch, AgentAliveBatchReply, AgentAliveReply};
 use lictor_state::State;
 use lictor_telemetry::Counter;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 
 use crate::client_agent::server_connection::spread;
@@ -49,9 +49,15 @@ impl HeartbeatRelay {
         })
     }
 
-    /// Discards all heartbeat times. Called when this server is not the leader.
-    pub(crate) fn clear(&self) {
-        *self.heartbeats.lock() = AgentHeartbeats::default();
+    /// Removes and returns all heartbeat times. Called before this server serves as the leader, and afterwards.
+    pub(crate) fn take(&self) -> AgentHeartbeats {
+        std::mem::take(&mut self.heartbeats.lock())
+    }
+
+    /// Has the next autopilot run examine the agents that the previous leader found silent.
+    pub(crate) fn suspect<'a>(&self, names: impl Iterator<Item = &'a str>) {
+        let mut heartbeats = self.heartbeats.lock();
+        names.for_each(|name| heartbeats.suspect(name));
     }
 
     /// Returns the nodes whose health the leader must examine in this autopilot run.
@@ -67,12 +73,16 @@ impl HeartbeatRelay {
         (count, UNREGISTERED_AGENTS_MAX, self.refused.get())
     }
 
+    /// Checks the role under the lock, so that the hand-over to the next leader misses no acknowledged heartbeat.
+    fn lock_if_serving(&self) -> Result<MutexGuard<'_, AgentHeartbeats>, ProposeError> {
+        let heartbeats = self.heartbeats.lock();
+        let is_serving = self.replica.raft_status.is_serving();
+        is_serving.then_some(heartbeats).ok_or(ProposeError::NoLeader)
+    }
+
     /// Handles [`rpc_kind::AGENT_ALIVE`]: records, on the leader, a client agent's heartbeat or disconnect.
     pub(crate) fn handle_alive(&self, alive: AgentAlive) -> Result<AgentAliveReply, ProposeError> {
-        if !self.replica.raft_status.is_serving() {
-            return Err(ProposeError::NoLeader);
-        }
-        let (view, mut heartbeats) = (self.replica.view(), self.heartbeats.lock());
+        let (view, mut heartbeats) = (self.replica.view(), self.lock_if_serving()?);
         let reply = heartbeats.record(alive, &view, self.replica.clock.elapsed());
         reply
             .ok_or(ProposeError::Overloaded)
@@ -81,10 +91,7 @@ impl HeartbeatRelay {
 
     /// Handles [`rpc_kind::AGENT_ALIVE_BATCH`].
     pub(crate) fn handle_batch(&self, batch: AgentAliveBatch) -> Result<AgentAliveBatchReply, ProposeError> {
-        if !self.replica.raft_status.is_serving() {
-            return Err(ProposeError::NoLeader);
-        }
-        let (view, mut heartbeats) = (self.replica.view(), self.heartbeats.lock());
+        let (view, mut heartbeats) = (self.replica.view(), self.lock_if_serving()?);
         let now = self.replica.clock.elapsed();
         let unconfirmed = (0..).zip(batch.heartbeats).filter_map(|(position, alive)| {
             (heartbeats.record(alive, &view, now) != Some(AgentAliveReply::default())).then_some(position)

@@ -245,6 +245,11 @@ impl Upstream {
         self.servers.lock().values().cloned().collect()
     }
 
+    /// Returns whether a server has ever accepted this agent. One that has just bootstrapped lists no servers.
+    pub(crate) fn has_known_a_server(&self) -> bool {
+        !self.servers.lock().is_empty() || self.search.lock().has_had_upstream
+    }
+
     /// Returns a recent committed index if `server` is the upstream server, and applies a repeated write only once.
     pub(crate) fn writes_since(&self, server: RaftId) -> Option<LogIndex> {
         let since = self.search.lock().writes_since;
@@ -306,10 +311,10 @@ impl Upstream {
 
     /// Returns the upstream server. Waits if there is none at present, unless the agent has never known a server.
     pub(crate) async fn wait_for_server(&self) -> Option<RaftId> {
-        let wait = if self.servers.lock().is_empty() {
-            Duration::ZERO
-        } else {
+        let wait = if self.has_known_a_server() {
             RPC_HOLD_TIMEOUT
+        } else {
+            Duration::ZERO
         };
         let mut current = self.current.subscribe();
         let found = tokio::time::timeout(wait, current.wait_for(Option::is_some)).await;

@@ -4,8 +4,8 @@
 //! A client agent sends a heartbeat to its upstream server every second ([`rpc_kind::AGENT_HEARTBEAT`]). That
 //! server relays the heartbeat to the leader (see `heartbeat_relay`). Only the leader decides whether an agent
 //! is alive. After the failure timeout, the leader sets the agent's `serfHealth` check to critical, which invalidates
-//! the node's sessions. A new leader gives every agent the full timeout. All other data about an agent is
-//! stored in its catalog node.
+//! the node's sessions. A new leader continues the count only if its predecessor hands it over. All other data about an
+//! agent is stored in its catalog node.
 
 use std::collections::VecDeque;
 use std::fmt;

@@ -3,7 +3,7 @@
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-use lictor_core::{DUPLICATE_REMEDY, FAILURE_TIMEOUT_MIN, JoinObstacle, address};
+use lictor_core::{DUPLICATE_REMEDY, JoinObstacle, UNREACHABLE_AFTER, address};
 use lictor_proto::RaftId;
 use lictor_proto::v1::ServerRow;
 
@@ -142,7 +142,7 @@ pub(crate) async fn run_quorum_checks(members: Weak<Members>) {
             .as_ref()
             .is_some_and(|(at, last)| *last == diagnosis && at.elapsed() < LOG_REPEAT_INTERVAL);
         // Wait one more interval, so that servers that failed together with the leader count as unreachable.
-        if had_leader_at.elapsed() > FAILURE_TIMEOUT_MIN + CHECK_INTERVAL && !is_repeated {
+        if had_leader_at.elapsed() > UNREACHABLE_AFTER + CHECK_INTERVAL && !is_repeated {
             let names: Vec<_> = diagnosis.unreachable.iter().map(|server| &*server.name).collect();
             let unreachable = (!names.is_empty()).then(|| names.join(","));
             tracing::error!(unreachable, "{}", diagnosis.advice);

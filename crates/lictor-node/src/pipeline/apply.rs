@@ -14,7 +14,7 @@ use lictor_core::{ClusterMembership, Event, LeadershipEpoch, WriteSet};
 use lictor_proto::v1::Entry;
 use lictor_proto::{Command, DecodeError, LogIndex, RaftId, Term, WriteId};
 use lictor_raft::{CommittedEntry, ConfChangeAck, Input, LogPosition, Membership, ProposalId};
-use lictor_state::{ApplyError, Dirty, Effects, Outcome, State};
+use lictor_state::{ApplyError, Dirty, Effect, Effects, Outcome, State};
 use prost::Message as _;
 
 use crate::lock_queue::LockQueues;
@@ -105,6 +105,8 @@ pub(crate) struct ApplyWorker {
     log_bytes: usize,
     /// The highest index that Raft knows to be applied.
     reported: LogIndex,
+    /// The term that precedes that of the last applied entry, if this process has applied the change of term.
+    previous_term: Option<Term>,
     /// The membership change entry at which the apply stage is paused.
     pending_conf_change: Option<CommittedEntry>,
     /// Set if shutdown interrupted the apply of an entry. No later entry may be applied, and the next start
@@ -146,6 +148,7 @@ impl ApplyWorker {
             batch_start: None,
             log_bytes: 0,
             reported,
+            previous_term: None,
             pending_conf_change: None,
             is_aborted: false,
         }
@@ -184,7 +187,7 @@ impl ApplyWorker {
                     unpublished = 0;
                     self.membership = Arc::new(*membership);
                     // Raft is notified only once the checkpoint has persisted the snapshot.
-                    self.reported = position.index;
+                    (self.reported, self.previous_term) = (position.index, None);
                     self.proposer.recent.lock().skip_to(position.index);
                     self.install(
                         state.installed(position.index),
@@ -206,6 +209,9 @@ impl ApplyWorker {
             proposal,
         } = committed;
         self.start_batch(index, proposal.is_some());
+        if term != self.state.applied().1 {
+            self.previous_term = Some(self.state.applied().1);
+        }
         self.log_bytes += ENTRY_OVERHEAD_BYTES + data.len();
         let outcome = self.apply_entry(index, term, data);
         if let Some(id) = proposal.filter(|_| !self.is_aborted) {
@@ -254,6 +260,29 @@ impl ApplyWorker {
         outcome
     }
 
+    /// Remembers what a command has done to other attempts to join a lock queue. Its effects start at `first_effect`.
+    fn remember_queued_writes(&mut self, index: LogIndex, command: &Command, first_effect: usize) {
+        // An attempt that this one supersedes may still be in flight, and must then have no effect.
+        let superseded = command.earlier_request_ids().iter().map(|id| {
+            let error = ApplyError::Other("a later attempt has superseded this one".to_owned());
+            (id, Outcome::Failed(error))
+        });
+        // The server on which a request waits may be paused when it gets the lock. Its repeat must not write the key again.
+        let granted = self.effects.events[first_effect..]
+            .iter()
+            .filter_map(|effect| match effect {
+                Effect::LockGranted {
+                    request_id,
+                    waiter_index: Some(_),
+                    details,
+                } => Some((request_id, Outcome::Explained(details.clone()))),
+                _ => None,
+            });
+        let outcomes = superseded.chain(granted);
+        self.identified
+            .extend(outcomes.filter_map(|(id, outcome)| Some((WriteId::from_slice(id)?, index, outcome))));
+    }
+
     fn apply_command(&mut self, index: LogIndex, term: Term, entry: Entry) -> Outcome {
         let is_explained = entry.is_explained;
         match Command::from_entry(entry) {
@@ -267,17 +296,9 @@ impl ApplyWorker {
             }
             Ok(Some(command)) => {
                 self.replica.metrics.record_command(&command);
+                let known_effects = self.effects.events.len();
                 let outcome = self.state.apply(index, term, &command, &mut self.effects);
-                // An attempt that this one supersedes may still be on its way, and must then have no effect.
-                for earlier in command
-                    .earlier_request_ids()
-                    .iter()
-                    .filter_map(|id| WriteId::from_slice(id))
-                {
-                    let superseded = ApplyError::Other("a later attempt has superseded this one".to_owned());
-                    self.identified
-                        .push((earlier, index, Outcome::Failed(superseded)));
-                }
+                self.remember_queued_writes(index, &command, known_effects);
                 if is_explained {
                     self.state.explain(&command, outcome)
                 } else {
@@ -523,7 +544,9 @@ impl ApplyWorker {
         self.publish();
         self.replica
             .timers
-            .arm(epoch, &self.state, self.replica.clock.now());
+            .arm(epoch, &self.state, self.previous_term, || {
+                self.replica.clock.now()
+            });
         self.replica.notify(Event::TimersArmed(epoch));
     }
 

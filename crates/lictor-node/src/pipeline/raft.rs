@@ -2,7 +2,7 @@
 //! owns that state machine.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use lictor_core::{AclCheckInputs, Action, Event, ProposeError, Role, Server, StepContext};
 use lictor_proto::{Command, MonoTime};
@@ -10,7 +10,7 @@ use lictor_raft::{CommittedEntry, DiskStatus, Input, LogReader, LogWriter, Outpu
 use lictor_state::Outcome;
 
 use crate::busy_poll::BusyPoll;
-use crate::clock::now;
+use crate::clock::{now, unix_time_ns};
 use crate::mailbox::Mailbox;
 use crate::pipeline::abort_on_failure::fatal;
 use crate::pipeline::apply::{ApplyWork, ApplyWorker};
@@ -186,10 +186,10 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         match action {
             Action::Raft(output) => self.execute_raft_output(output, started),
             Action::SetRole(role) => {
-                subsystems.replica.raft_status.set_role(role);
-                if role != Role::Leader {
-                    subsystems.agents.heartbeats.clear();
+                if role == Role::Leader {
+                    drop(subsystems.agents.heartbeats.take());
                 }
+                subsystems.replica.raft_status.set_role(role);
             }
             Action::CompleteProposal(id, result) => subsystems
                 .proposer
@@ -219,7 +219,12 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             Action::UnpinSnapshot(snapshot_id) => {
                 self.drop_in_background(Arc::new(subsystems.raft_snapshots.unpin(snapshot_id)));
             }
-            Action::DropTimers(timers) => self.drop_in_background(timers),
+            Action::RetireTimers(timers) if timers.measured_at().is_some() => {
+                subsystems.handovers.send(timers);
+            }
+            Action::RetireTimers(timers) => {
+                self.drop_in_background(Arc::new((timers, subsystems.agents.heartbeats.take())));
+            }
             Action::LogHealthChanges(nodes) => subsystems.transport.spawn(async move {
                 for (node, status) in nodes {
                     if status == "passing" {
@@ -332,9 +337,8 @@ fn commits_few_bytes(actions: &[Action]) -> bool {
 
 /// Returns the system time and a random accessor ID.
 pub(super) fn system_acl_inputs() -> AclCheckInputs {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     AclCheckInputs {
-        now_ns: u64::try_from(since.as_nanos()).unwrap_or(u64::MAX),
+        now_ns: unix_time_ns(),
         accessor_id: uuid::Uuid::new_v4().into_bytes(),
     }
 }

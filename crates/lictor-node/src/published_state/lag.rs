@@ -19,13 +19,16 @@ use tokio::sync::{Notify, watch};
 use crate::clock::now;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 
+/// The Raft thread counts as stalled if it has work, and has not run a step for this long.
+const RAFT_STALL_MS: u64 = 200;
+
 /// The results of the leader's probes.
 #[derive(Debug, Default)]
 pub(crate) struct Lag {
     probes: Mutex<Probes>,
     /// The verdict of the latest probe.
     is_lagging: AtomicBool,
-    /// The highest applied index that a leader has reported.
+    /// The applied index in the latest probe.
     leader_applied: AtomicU64,
     /// Notified by each probe that finds this server lagging.
     found_lagging: Arc<Notify>,
@@ -59,10 +62,7 @@ impl Replica {
     pub(crate) fn record_probe(&self, leader: RaftId, probe: ProbeRequest) {
         let (lag, term) = (&self.lag, Term(probe.term));
         let mut probes = lag.probes.lock();
-        if probe.term == 0
-            || term < probes.term.max(self.raft_status.term())
-            || self.raft_status.has_diverged()
-        {
+        if probe.term == 0 || term < probes.term || !self.may_be_leader(leader, term) {
             return;
         }
         (probes.term, probes.last_at) = (term, Some(now()));
@@ -70,7 +70,7 @@ impl Replica {
         let is_lagging = probes
             .lag
             .observe(LogIndex(probe.applied), applied, self.clock.elapsed());
-        lag.leader_applied.fetch_max(probe.applied, Ordering::Relaxed);
+        lag.leader_applied.store(probe.applied, Ordering::Relaxed);
         lag.prober
             .send_if_modified(|prober| prober.replace(leader) != Some(leader));
         let was_lagging = lag.is_lagging.swap(is_lagging, Ordering::SeqCst);
@@ -89,6 +89,16 @@ impl Replica {
             }
             _ => {}
         }
+    }
+
+    /// Returns whether to believe a server that claims to lead in `term`. Raft decides that unless its thread is stalled.
+    /// It ignores a leader with another history, such as one that a copy of a server has helped to elect.
+    fn may_be_leader(&self, server: RaftId, term: Term) -> bool {
+        let status = &self.raft_status;
+        let is_stalled =
+            || self.clock.now().ms_since(status.stepped_at()) >= RAFT_STALL_MS && self.inbox.depth().0 > 0;
+        let is_known = term == status.term() && self.leader() == Some(server);
+        !status.has_diverged() && (is_known || term >= status.term() && is_stalled())
     }
 
     /// Returns the leader if this server trails it by more than about half a second.

@@ -37,6 +37,8 @@ pub(crate) struct RaftStatus {
     lease_until: AtomicU64,
     /// Time of the last contact with a leader in milliseconds, plus 1; 0 if there was none.
     last_contact: AtomicU64,
+    /// Time of the Raft thread's last step in milliseconds.
+    stepped_at: AtomicU64,
     term: AtomicU64,
     commit: AtomicU64,
     /// The highest commit index that may have been sent to another member. That member may already serve the
@@ -106,6 +108,7 @@ impl RaftStatus {
             duplicate: AtomicBool::new(false),
             lease_until: AtomicU64::new(0),
             last_contact: AtomicU64::new(0),
+            stepped_at: AtomicU64::new(0),
             term: AtomicU64::new(0),
             commit: AtomicU64::new(0),
             exposed_commit: AtomicU64::new(0),
@@ -316,6 +319,7 @@ impl RaftStatus {
     /// Publishes the Raft status. The Raft thread calls it after each step, before executing the actions. The
     /// `alone` flag means that there is no other member, not even a learner.
     pub(crate) fn set_raft(&self, status: &lictor_raft::Status, alone: bool, now: MonoTime) {
+        self.stepped_at.store(now.0, Ordering::Relaxed);
         self.term.store(status.term.0, Ordering::Relaxed);
         self.last.store(status.last.0, Ordering::Relaxed);
         let contact = if status.is_leader {
@@ -331,6 +335,10 @@ impl RaftStatus {
         if !alone {
             self.exposed_commit.store(status.commit.0, Ordering::SeqCst);
         }
+    }
+
+    pub(crate) fn stepped_at(&self) -> MonoTime {
+        MonoTime(self.stepped_at.load(Ordering::Relaxed))
     }
 
     pub(crate) fn term(&self) -> Term {

@@ -13,7 +13,7 @@
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use lictor_archive::backup_log::{BackupLogPosition, MAGIC};
 use lictor_proto::{Command, LogIndex};
@@ -265,6 +265,5 @@ fn rebases_indexes(entry: &LogEntry) -> bool {
 }
 
 pub(super) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    crate::clock::unix_time_ns() / 1_000_000
 }

@@ -89,6 +89,8 @@ pub(crate) const AGENT_CERTIFICATE: u16 = 86;
 pub(crate) const WAITER_REPORT: u16 = 40;
 /// Queries remaining TTLs from the leader. Request: `RemainingTtlRequest`. Result: `RemainingTtlsMessage`.
 pub(crate) const REMAINING_TTL: u16 = 90;
+/// Passes a deposed leader's timers to the leader, from cluster version 2 on. Request: `TimerHandover`. The result is empty.
+pub(crate) const TIMER_HANDOVER: u16 = 92;
 /// Requests the session endings that a server has recorded. The request is empty. Response: `SessionEndingList`.
 pub(crate) const SESSION_ENDINGS: u16 = 91;
 
@@ -148,6 +150,7 @@ const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
     (WAITER_REPORT, Channel::Rpc, Callers::Server),
     (REMAINING_TTL, Channel::Rpc, Callers::Server),
     (SESSION_ENDINGS, Channel::Rpc, Callers::Server),
+    (TIMER_HANDOVER, Channel::Rpc, Callers::Server),
 ];
 
 /// Returns whether a peer with this role may send a request of this kind.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_core::{Admission, ProposeError, RecentWrites, RememberedResult};
-use lictor_proto::{LogIndex, WriteId};
+use lictor_proto::{Command, LogIndex, WriteId};
 use lictor_state::Outcome;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -52,6 +52,18 @@ impl Deduplicator {
             Admission::InFlight => Err((LogIndex(0), Err(ProposeError::NoLeader))),
             Admission::Unverifiable => Err((LogIndex(0), Err(ProposeError::Unverifiable))),
         }
+    }
+
+    /// Returns the grant of a KV lock to an earlier attempt of the request that `command` repeats.
+    pub(crate) fn earlier_grant(&self, command: &Command) -> Option<Outcome> {
+        let mut earlier = command
+            .earlier_request_ids()
+            .iter()
+            .filter_map(|id| WriteId::from_slice(id));
+        earlier.find_map(|id| {
+            let outcome = self.lock().find(id, LogIndex(0))?.1.ok()?;
+            matches!(&outcome, Outcome::Explained(details) if details.done).then_some(outcome)
+        })
     }
 
     /// Remembers the outcomes of applied entries, which must be in log order.

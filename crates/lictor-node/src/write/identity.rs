@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use lictor_core::{Attempt, AttemptEnd, Verdict, WriteAttempts, WriteStatus};
+use lictor_core::{Attempt, AttemptEnd, ProposeError, Verdict, WriteAttempts, WriteStatus};
 use lictor_proto::{LogIndex, Sha256, WriteId};
 use parking_lot::Mutex;
 use uuid::Uuid;
@@ -128,6 +128,16 @@ impl OutgoingWrite {
             AttemptEnd::Lost if self.received.is_some() => Verdict::Unknown,
             end => self.attempts.finish(end),
         }
+    }
+
+    /// Ends the attempt that was started last, with the result of a server that has run it as a [`RequestWrite`].
+    pub fn finish_with<T>(&mut self, result: &Result<T, ProposeError>) -> Verdict {
+        self.finish(match result {
+            Ok(_) => AttemptEnd::Completed,
+            Err(ProposeError::NoLeader | ProposeError::Stopping) => AttemptEnd::Declined,
+            Err(ProposeError::OutcomeUnknown) => AttemptEnd::Lost,
+            Err(_) => AttemptEnd::Refused,
+        })
     }
 
     /// Returns whether an attempt with this identity is repeated if it is lost.

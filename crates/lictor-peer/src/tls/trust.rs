@@ -224,7 +224,7 @@ impl PathSearch<'_> {
             Ok(()) if may_issue_at(issuer, depth) => return true,
             Ok(()) => "may not issue this chain, because of its path length or key usage",
             Err(CertificateError::Expired) => "has expired",
-            Err(CertificateError::NotValidYet) => "is not valid yet",
+            Err(CertificateError::NotValidYet) => "is not valid yet; compare the clocks of the two hosts",
             Err(CertificateError::InvalidPurpose) => "is restricted to other extended key usages",
             Err(_) => "has an unsupported extension",
         };

@@ -34,4 +34,5 @@
     (102, "kv_history_purge"),
     (103, "kv_history_tick"),
     (104, "coordinate_set"),
+    (105, "clock_tick"),
 ]

@@ -21,7 +21,7 @@ pub struct Entry {
     /// True if the client asked for the command's effect, or for the reason why it failed.
     #[prost(bool, tag = "5")]
     pub is_explained: bool,
-    #[prost(oneof = "entry::Command", tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 50, 51, 70, 60, 61, 40, 41, 42, 43, 44, 45, 46, 80, 81, 82, 90, 95, 100, 101, 102, 103, 104")]
+    #[prost(oneof = "entry::Command", tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 50, 51, 70, 60, 61, 40, 41, 42, 43, 44, 45, 46, 80, 81, 82, 90, 95, 100, 101, 102, 103, 104, 105")]
     pub command: ::core::option::Option<entry::Command>,
 }
 /// Nested message and enum types in `Entry`.
@@ -98,6 +98,8 @@ pub mod entry {
         KvHistoryTick(super::KvHistoryTick),
         #[prost(message, tag = "104")]
         CoordinateSet(super::CoordinateSet),
+        #[prost(message, tag = "105")]
+        ClockTick(super::ClockTick),
     }
 }
 /// Makes every server hash its state as of this Raft log entry, so that the hashes can be compared to detect
@@ -137,6 +139,10 @@ pub struct AclSet {
     /// True: create the object, which must not exist yet. False: update the object, which must exist.
     #[prost(bool, tag = "6")]
     pub is_new: bool,
+    /// For a new token, its lifetime if the request gave one instead of an expiry time. The leader then sets the expiry
+    /// time by its own clock before it proposes the command. The state machine ignores this field.
+    #[prost(uint64, tag = "7")]
+    pub token_ttl_ns: u64,
     #[prost(oneof = "acl_set::Row", tags = "1, 2, 3, 4, 5")]
     pub row: ::core::option::Option<acl_set::Row>,
 }
@@ -283,6 +289,20 @@ pub struct KvHistoryTick {
     /// The client-visible index that the leader had applied. The changes up to this index start to age now.
     #[prost(uint64, tag = "2")]
     pub applied_index: u64,
+}
+/// Advances the cluster clock, which records how long key TTLs, lock-delays and failures of nodes have lasted. Requires
+/// cluster version 2.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClockTick {
+    /// The clock's reading that the leader had applied. The command has no effect if the clock has moved since.
+    #[prost(uint64, tag = "1")]
+    pub from_ms: u64,
+    /// The time on the leader's clock since that reading.
+    #[prost(uint64, tag = "2")]
+    pub elapsed_ms: u64,
+    /// The part of that time during which there was no leader. It does not count against failed nodes.
+    #[prost(uint64, tag = "3")]
+    pub leaderless_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KvLock {
@@ -779,6 +799,9 @@ pub struct LockDelayRow {
     pub set_index: u64,
     #[prost(uint64, tag = "3")]
     pub delay_ms: u64,
+    /// The cluster clock's reading at the start of the lock-delay.
+    #[prost(uint64, tag = "4")]
+    pub started_ms: u64,
 }
 /// The TTL of a key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -789,6 +812,9 @@ pub struct KvTtlRow {
     pub set_index: u64,
     #[prost(uint64, tag = "3")]
     pub ttl_ms: u64,
+    /// The cluster clock's reading at the start of the TTL.
+    #[prost(uint64, tag = "4")]
+    pub started_ms: u64,
 }
 /// A retention rule, which keeps the history of the keys under a prefix.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1003,6 +1029,9 @@ pub struct CheckRow {
     /// Whether the service's tags are an empty list, as opposed to JSON null.
     #[prost(bool, tag = "17")]
     pub service_tags_empty: bool,
+    /// For a critical serfHealth check, the cluster clock's reading at the failure. The state machine sets it.
+    #[prost(uint64, tag = "18")]
+    pub failed_at_ms: u64,
 }
 // ---------------------------------------------------------------- snapshot and meta records
 
@@ -1208,6 +1237,9 @@ pub struct MetaRow {
     /// The index of the last ACL bootstrap; 0 if ACLs have never been bootstrapped.
     #[prost(uint64, tag = "80")]
     pub acl_bootstrap_index: u64,
+    /// The reading of the cluster clock; 0 before its first tick.
+    #[prost(uint64, tag = "81")]
+    pub clock_ms: u64,
 }
 /// The index of the last change to each table, including deletions.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1898,6 +1930,59 @@ pub struct RenewReply {
     /// The renewed session, which the sender may not have applied yet. Absent if the session does not exist.
     #[prost(message, optional, tag = "5")]
     pub session: ::core::option::Option<SessionRow>,
+}
+/// Part of a deposed leader's timers, for its successor.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TimerHandover {
+    /// The term in which the sender was the leader.
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// The client-visible index that the sender had applied.
+    #[prost(uint64, tag = "2")]
+    pub applied_index: u64,
+    /// The client-visible index of the last snapshot restore that the sender had applied; 0 if none.
+    #[prost(uint64, tag = "3")]
+    pub restored_index: u64,
+    /// The time since the sender was last verified as the leader. All other durations were measured then.
+    #[prost(uint64, tag = "4")]
+    pub age_ms: u64,
+    #[prost(message, repeated, tag = "5")]
+    pub sessions: ::prost::alloc::vec::Vec<SessionHandover>,
+    #[prost(message, repeated, tag = "6")]
+    pub leases: ::prost::alloc::vec::Vec<LeaseHandover>,
+    #[prost(message, repeated, tag = "7")]
+    pub silent_nodes: ::prost::alloc::vec::Vec<SilentNode>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SessionHandover {
+    /// The session ID (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub id: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub remaining_ms: u64,
+    #[prost(enumeration = "SilenceStart", tag = "3")]
+    pub since: i32,
+}
+/// The remaining lease of a lock queue entry.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseHandover {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// The sequence number of the lease.
+    #[prost(uint64, tag = "2")]
+    pub lease: u64,
+    #[prost(bool, tag = "3")]
+    pub is_holder: bool,
+    #[prost(uint64, tag = "4")]
+    pub remaining_ms: u64,
+}
+/// A client agent or former server that was silent, but not yet declared failed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SilentNode {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub silence_ms: u64,
 }
 /// Requests the time until sessions, lock-delays and held fair locks (etcd-style FIFO locks) expire. Only the
 /// leader can respond, because deadlines are not written to the log.

@@ -279,7 +279,7 @@ fn lost_eviction_is_returned_again() {
 #[test]
 fn empty_queue_is_deleted_after_a_day() {
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-    let mut manager = leader();
+    let mut manager = crate::KeyDeadlines::default();
 
     manager.schedule_empty_queue(lictor_proto::ConsulIndex(7), at(1));
 

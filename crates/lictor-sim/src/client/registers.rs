@@ -142,6 +142,7 @@ impl RegisterClient {
                 let set = AclSet {
                     row: Some(acl_set::Row::Policy(row)),
                     is_new: !is_known,
+                    token_ttl_ns: 0,
                 };
                 (Action::Write(new), Request::Write(Box::new(Command::AclSet(set))))
             }

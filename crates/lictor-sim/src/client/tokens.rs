@@ -24,5 +24,6 @@ pub(super) fn next_request(context: &mut ClientContext<'_>) -> Option<Request> {
     Some(Request::Write(Box::new(Command::AclSet(AclSet {
         row,
         is_new: true,
+        token_ttl_ns: 0,
     }))))
 }

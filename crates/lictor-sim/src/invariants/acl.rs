@@ -100,7 +100,11 @@ mod tests {
 
     fn create(row: acl_set::Row) -> Command {
         let row = Some(row);
-        Command::AclSet(AclSet { row, is_new: true })
+        Command::AclSet(AclSet {
+            row,
+            is_new: true,
+            token_ttl_ns: 0,
+        })
     }
 
     fn token(id: u8, secret: &str, expires_ns: u64) -> Command {

@@ -10,7 +10,10 @@ use lictor_proto::{Command, LogIndex};
 use lictor_raft::{EntryKind, LogEntry, LogPosition};
 use lictor_state::{Effect, Effects, Outcome, QueueOutcome, RowWrite, State, TableRow, snapshot};
 
-use super::{AclChecker, CheckResult, DurabilityChecker, InvariantViolation, RenewalChecker, ensure};
+use super::{
+    AclChecker, CheckResult, DurabilityChecker, InvariantViolation, NUMBERED_PREFIX, RenewalChecker,
+    WriteChecker, ensure,
+};
 use crate::server::SimContext;
 
 /// Interval, in Raft log indexes, at which the servers' states are compared with the reference state.
@@ -27,6 +30,7 @@ pub struct ReferenceModel {
     pub(crate) acl: AclChecker,
     pub(crate) renewals: RenewalChecker,
     pub(crate) durability: DurabilityChecker,
+    pub(crate) writes: WriteChecker,
     /// The snapshot that this run has saved and may restore.
     pub(crate) saved_snapshot: Option<State>,
 }
@@ -41,12 +45,18 @@ impl Default for ReferenceModel {
             acl: AclChecker::default(),
             renewals: RenewalChecker::default(),
             durability: DurabilityChecker::default(),
+            writes: WriteChecker::default(),
             saved_snapshot: None,
         }
     }
 }
 
 impl ReferenceModel {
+    /// Returns the state after the latest entry that any server has applied.
+    pub(crate) fn state(&self) -> &State {
+        &self.state
+    }
+
     /// Advances the reference state machine to the applied index of `server_state`, using the server's Raft
     /// log `entries`, and compares the two states.
     pub(crate) fn check_server(
@@ -115,6 +125,13 @@ fn apply(entry: &LogEntry, context: &mut SimContext<'_>) -> CheckResult {
         model.acl.on_command(&command, context.now * 1000)?;
         let outcome = model.state.apply(index, term, &command, &mut effects);
         context.stats.lock_retries += u64::from(is_lock_retry(&command, &outcome, &model.state));
+        if let Command::KvSet(set) = &command
+            && set.key.starts_with(NUMBERED_PREFIX.as_bytes())
+        {
+            model
+                .writes
+                .on_applied(set.flags, matches!(outcome, Outcome::Bool(true)))?;
+        }
         let leases = &mut context.queues.leases;
         leases.on_command(&command, &outcome, &effects.events, context.now / 1000)?;
         acquired = was_free.filter(|key| !is_free(&model.state, key));

@@ -152,6 +152,7 @@ impl SimServer {
         match event {
             ServerEvent::Ping => context.schedule(ServerEvent::Ping, super::PING_INTERVAL),
             ServerEvent::Packet { packet, .. } => joining.receive(packet),
+            ServerEvent::Reset(request_id) => joining.transport.reset(request_id),
             ServerEvent::Unreachable(request_id) => joining.transport.complete(request_id, None),
             _ => {}
         }

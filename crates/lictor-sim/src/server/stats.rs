@@ -111,6 +111,12 @@ pub struct RunStats {
     pub broken_links: u64,
     /// Number of proposed changes of the voters.
     pub voter_changes: u64,
+    /// Number of requests whose connection was reset.
+    pub responses_lost: u64,
+    /// Number of attempts that the client agent sent while an earlier one was in doubt.
+    pub agent_repeats: u64,
+    /// Number of faults in runs that have one at a time.
+    pub single_faults: u64,
 }
 
 impl RunStats {
@@ -169,5 +175,8 @@ impl RunStats {
         self.strangers += other.strangers;
         self.broken_links += other.broken_links;
         self.voter_changes += other.voter_changes;
+        self.responses_lost += other.responses_lost;
+        self.agent_repeats += other.agent_repeats;
+        self.single_faults += other.single_faults;
     }
 }

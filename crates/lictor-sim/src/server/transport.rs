@@ -160,6 +160,11 @@ impl SimTransport {
         }
     }
 
+    /// Fails an RPC whose request may have arrived.
+    pub(super) fn reset(&self, request_id: u64) {
+        self.0.lock().pending.remove(&request_id);
+    }
+
     /// Returns the route to a peer, or `None` if its address is unknown.
     fn route(&self, to: RaftId) -> Option<Route> {
         Some(Route::Stream(to.0, self.0.lock().addresses.get(&to.0)?.clone()))
@@ -178,6 +183,9 @@ impl SimTransport {
             let request_id = state.last_request_id;
             state.pending.insert(request_id, sender);
             state.out.push((route, body(request_id)));
+        } else {
+            // Sending cannot fail, because the receiver is still here.
+            let _ = sender.send(None);
         }
         response
     }
@@ -197,8 +205,8 @@ impl SimTransport {
         Box::pin(async move {
             match tokio::time::timeout_at(deadline.into(), response).await {
                 Ok(Ok(Some(response))) => Ok(response),
-                Ok(_) => Err(NotSentReason::Unreachable(String::new()).into()),
-                Err(_) => Err(ResponseLost::Timeout.into()),
+                Ok(Ok(None)) => Err(NotSentReason::Unreachable(String::new()).into()),
+                Ok(Err(_)) | Err(_) => Err(ResponseLost::Timeout.into()),
             }
         })
     }

@@ -11,6 +11,7 @@ use lictor_proto::{Command, LogIndex, SessionId, Term};
 use lictor_state::State;
 use parking_lot::Mutex;
 
+use super::repeated_writes::Response;
 use super::{Event, World};
 use crate::invariants::{CheckResult, ExpiryChecker, InvariantViolation, Timer, TimerKind};
 use crate::random::fork;
@@ -65,12 +66,17 @@ impl World {
         }
         match self.random.below(30) {
             0 => {
-                let ttl_ms = 200 + self.random.below(1_500);
+                let ttl_ms = 200 + self.random.below(1_500 * self.lifetime_factor());
                 self.create_session(server, IDLE_NODE, ttl_ms).map(drop)
             }
             1 | 2 => self.set_key_with_ttl(server),
             _ => self.renew(server),
         }
+    }
+
+    /// Returns the factor by which timers last longer than usual, so that they span several single faults.
+    fn lifetime_factor(&self) -> u64 {
+        if self.single_faults.is_some() { 3 } else { 1 }
     }
 
     fn create_session(
@@ -111,7 +117,7 @@ impl World {
             key: format!("expiring/{}", self.sequence).into(),
             ..KvSet::default()
         });
-        let ttl_ms = 1_000 + self.random.below(6_000);
+        let ttl_ms = 1_000 + self.random.below(6_000 * self.lifetime_factor());
         self.run_request(server, |node| async move {
             // Ignore the result: the checker looks only at keys that exist.
             let _ = node.propose(Command::KvSetTtl(KvSetTtl { set, ttl_ms })).await;
@@ -132,16 +138,22 @@ impl World {
             self.model.renewals.on_renewal_at_leader(id, now);
         }
         let acknowledged = Arc::clone(&self.lifetimes.acknowledged);
+        let (responses, sent) = (Arc::clone(&self.writes.responses), self.now);
         self.run_request(server, |node| async move {
-            if matches!(node.renew_session(id).await, Ok(Some(_))) {
-                acknowledged.lock().push((id, now));
+            match node.renew_session(id).await {
+                Ok(Some(_)) => acknowledged.lock().push((id, now)),
+                Ok(None) => {}
+                Err(error) => {
+                    let error = format!("renewal: {error}");
+                    responses.lock().push(Response::Failure { server, sent, error });
+                }
             }
         })
     }
 
     /// Starts a request on a server if it is running. The request is polled at once, so that it sees the
     /// server as the caller did.
-    fn run_request<F>(&mut self, server: u64, request: impl FnOnce(Node) -> F) -> CheckResult
+    pub(super) fn run_request<F>(&mut self, server: u64, request: impl FnOnce(Node) -> F) -> CheckResult
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -188,7 +200,7 @@ impl World {
 }
 
 /// Returns the timers in `state` that no client renews.
-fn timers(state: &State) -> impl Iterator<Item = Timer> {
+pub(super) fn timers(state: &State) -> impl Iterator<Item = Timer> {
     let timer = |kind, name: &Bytes, index, duration_ms| Timer {
         kind,
         name: name.clone(),

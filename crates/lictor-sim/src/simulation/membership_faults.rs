@@ -89,7 +89,9 @@ pub(super) const WIPE: FaultKind = FaultKind::new("wipe", |world, random| {
 
 /// Replaces a server with one of the same name at a new address. The old one later returns while the new one is down.
 pub(super) const REPLACE: FaultKind = FaultKind::new("replace", |world, random| {
-    if !world.start_scenario(16 * SECOND) {
+    // Each phase outlasts the failure timeout.
+    let (replacing, returning) = (14 * SECOND, 12 * SECOND);
+    if !world.start_scenario(replacing + returning + SECOND) {
         return Ok(());
     }
     let (old, host) = (world.pick(random), world.new_number());
@@ -99,15 +101,15 @@ pub(super) const REPLACE: FaultKind = FaultKind::new("replace", |world, random| 
     let replaced = world.replace(old, new, Some(host));
     world.outsiders.extend(replaced.map(|replaced| (old, replaced)));
     world.stats.wipes += 1;
-    world.later(8 * SECOND, random, move |world, random| {
+    world.later(replacing, random, move |world, random| {
         if world.healed || world.operator.lost.is_some() {
             world.outsiders.remove(&old);
             return Ok(());
         }
         world.kill(new, true, random)?;
-        world.schedule(7 * SECOND, Event::Start(new));
+        world.schedule(returning, Event::Start(new));
         world.stats.returns += 1;
-        world.later(7 * SECOND, random, move |world, random| {
+        world.later(returning, random, move |world, random| {
             world.destroy_outsider(old, random)
         });
         world.start_outsider(old)
@@ -189,7 +191,7 @@ pub(super) const BROKEN_LINK: FaultKind = FaultKind::new("broken link", |world, 
     let Some([leader, follower, _]) = world.leader_and_two_followers(random) else {
         return Ok(());
     };
-    let duration = 6 * SECOND + random.below(6 * SECOND);
+    let duration = 11 * SECOND + random.below(3 * SECOND);
     if world.start_scenario(duration) {
         world.trace(|| format!("cutting the link between servers {leader} and {follower}"));
         world.calm_down(duration);

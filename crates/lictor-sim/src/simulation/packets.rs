@@ -36,7 +36,19 @@ impl World {
             to.map(|to| to.id),
             to.filter(|_| !is_stream).map(|to| to.incarnation),
         );
-        let stall = self.network.stall_delay(from, to.unwrap_or(0), self.now);
+        let mut stall = self.network.stall_delay(from, to.unwrap_or(0), self.now);
+        if let (PeerMessage::Rpc { request_id, .. }, true) = (body, is_stream)
+            && let Some(delay) = self.network.reset()
+        {
+            self.stats.responses_lost += 1;
+            stall += delay;
+            let reset = Event::Server {
+                id: from,
+                incarnation: sender.process.incarnation,
+                server_event: ServerEvent::Reset(*request_id),
+            };
+            self.schedule(1_000, reset);
+        }
         for after in self.network.delivery_delays(body, self.now, &mut self.random) {
             let (sender, body) = (Arc::clone(&sender), body.clone());
             let packet = Packet {

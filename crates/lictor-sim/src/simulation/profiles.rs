@@ -18,6 +18,8 @@ use super::network_faults::{
 };
 use super::operator::{DOWNGRADE, LEAVE, OLD_BUILDS, TRANSFER, UPGRADE};
 use super::process_faults::{CLOCK_DRIFT, CRASH, PAUSE, POWER_OUTAGE};
+use super::repeated_writes::LOST_RESPONSES;
+use super::single_faults::{ONE_AT_A_TIME, SINGLE_FAULT};
 use super::snapshot_restore::SNAPSHOT_RESTORE;
 use super::stalls::{APPLY_STALL, SLOW_DISK, SLOW_DISKS};
 use super::values::{CORRUPT_VALUES, READ_FAULT, RETENTION_CHANGE, VALUES_ON_DISK};
@@ -62,6 +64,18 @@ pub const PROFILES: &[Profile] = &[
         ],
     },
     Profile {
+        name: "slow-links",
+        length: 1,
+        faults: &[
+            BACKGROUND,
+            &[
+                SLOW_LINKS.at_start(),
+                CRASH.every_ms(5_000),
+                TRANSFER.every_ms(2_000),
+            ],
+        ],
+    },
+    Profile {
         name: "elections",
         length: 1,
         faults: &[
@@ -87,6 +101,17 @@ pub const PROFILES: &[Profile] = &[
                 TRANSFER.every_ms(5_000),
             ],
         ],
+    },
+    Profile {
+        name: "single-faults",
+        length: 3,
+        faults: &[&[
+            CLOCK_DRIFT.at_start(),
+            LATE_DISCONNECTS.at_start(),
+            LOST_RESPONSES.at_start().in_percent_of_runs(80),
+            ONE_AT_A_TIME.at_start(),
+            SINGLE_FAULT.every_ms(500),
+        ]],
     },
     Profile {
         name: "disk-space",
@@ -162,6 +187,7 @@ pub const PROFILES: &[Profile] = &[
 const BACKGROUND: &[FaultRate] = &[
     CLOCK_DRIFT.at_start(),
     LATE_DISCONNECTS.at_start(),
+    LOST_RESPONSES.at_start().in_percent_of_runs(50),
     VALUES_ON_DISK.at_start().in_percent_of_runs(80),
     READ_FAULT.every_ms(500).without_warm_up(),
     RETENTION_CHANGE.every_ms(1_500).without_warm_up(),

@@ -193,6 +193,12 @@ impl Apply<'_> {
             row.service_tags_empty = service.tags.is_empty() && !service.tags_null;
         }
         let old = catalog.check(&row.node, &row.check_id).cloned();
+        let is_failure = |check: &CheckRow| check.check_id == SERF_HEALTH && check.status == CRITICAL;
+        row.failed_at_ms = match &old {
+            _ if !is_failure(&row) => 0,
+            Some(old) if is_failure(old) => old.failed_at_ms,
+            _ => self.state.clock_ms,
+        };
         row.create_index = old.as_ref().map_or(self.index, |old| old.create_index);
         row.modify_index = self.index;
         if let Some(old) = &old {

@@ -23,6 +23,7 @@ impl Apply<'_> {
             key: Bytes::copy_from_slice(&set.key),
             set_index: self.index,
             ttl_ms: command.ttl_ms,
+            started_ms: self.state.clock_ms,
         });
         self.state.kv.ttls.add(&row);
         self.emit(Effect::KvTtlSet {

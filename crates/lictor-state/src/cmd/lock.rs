@@ -127,6 +127,7 @@ impl Apply<'_> {
             key: Bytes::copy_from_slice(key),
             set_index: self.index,
             delay_ms,
+            started_ms: self.state.clock_ms,
         });
         self.state.kv.lock_delays.add(&row);
         self.emit(Effect::LockDelaySet {

@@ -22,6 +22,7 @@ fn set(state: &mut State, row: acl_set::Row, is_new: bool) -> Result<bool, Strin
         &Command::AclSet(AclSet {
             row: Some(row),
             is_new,
+            token_ttl_ns: 0,
         }),
     )
 }

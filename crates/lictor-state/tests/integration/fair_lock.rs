@@ -840,3 +840,22 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn repeated_request_without_a_value_shares_the_entry_of_its_earlier_attempt() {
+    let mut harness = Harness::default();
+    harness.apply_queue(&acquire("n", None, 1, false));
+    let Command::FairLockAcquire(mut repeat) = acquire("n", None, 2, false) else {
+        unreachable!()
+    };
+    repeat.earlier_request_ids = vec![Bytes::copy_from_slice(&1_u16.to_be_bytes())];
+
+    assert_eq!(
+        harness.apply_queue(&Command::FairLockAcquire(repeat)),
+        QueueOutcome::AlreadyHeld {
+            index: 1,
+            fencing_token: 1
+        }
+    );
+    assert_eq!(harness.state.fair_lock_entries().count(), 1);
+}

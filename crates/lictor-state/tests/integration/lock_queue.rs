@@ -411,3 +411,18 @@ fn waiter_does_not_retain_its_log_entry() {
         assert!(!inside.contains(&part.as_ptr()));
     }
 }
+
+#[test]
+fn repeated_request_replaces_the_waiter_of_its_earlier_attempt() {
+    let (mut harness, sessions) = lock_with_waiters(3, 0);
+    let Command::KvLockEnqueue(mut repeat) = enqueue("k", "repeat", &sessions[1], u64::MAX, 9) else {
+        unreachable!()
+    };
+    repeat.earlier_request_ids = vec![harness.state.lock_waiters().next().unwrap().request_id.clone()];
+
+    harness.apply(&Command::KvLockEnqueue(repeat));
+    assert_eq!(harness.state.lock_waiters().count(), 2);
+
+    harness.apply_ok(&unlock("k", "", &sessions[0]));
+    assert_eq!(value(&harness), "repeat");
+}

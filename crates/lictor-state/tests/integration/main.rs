@@ -2,6 +2,7 @@
 
 mod acl;
 mod catalog;
+mod cluster_clock;
 mod command_costs;
 mod common;
 mod deletion_marks;

@@ -536,6 +536,7 @@ impl Model {
             | Command::KvRetentionDelete(_)
             | Command::KvHistoryPurge(_)
             | Command::KvHistoryTick(_)
+            | Command::ClockTick(_)
             | Command::CoordinateSet(_)
             | Command::Restore(_)
             | Command::FairLockAcquire(_)

@@ -5,7 +5,7 @@ use lictor_proto::Command;
 use lictor_proto::v1::{self, SessionBehavior};
 use lictor_state::Effect;
 
-fn set_ttl(key: &str, value: &str, ttl_ms: u64) -> Command {
+pub(crate) fn set_ttl(key: &str, value: &str, ttl_ms: u64) -> Command {
     let set = v1::KvSet {
         key: bytes(key),
         value: bytes(value),

@@ -101,7 +101,7 @@ spec:
             failureThreshold: 6
           # This read succeeds only if the cluster has a leader and this server has applied all committed writes.
           readinessProbe:
-            httpGet: {path: /v1/catalog/services, port: {{ $scheme }}, scheme: {{ upper $scheme }}}
+            httpGet: {path: "/v1/catalog/services?noforward", port: {{ $scheme }}, scheme: {{ upper $scheme }}}
             periodSeconds: 3
             timeoutSeconds: 3
           resources: {{- toYaml .Values.resources | nindent 12 }}

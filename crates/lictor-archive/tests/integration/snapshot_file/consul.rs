@@ -226,6 +226,7 @@ fn create_acl_object(row: acl_set::Row) -> Command {
     Command::AclSet(AclSet {
         row: Some(row),
         is_new: true,
+        token_ttl_ns: 0,
     })
 }
 

@@ -50,6 +50,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Least interval between two reports of the latest restorable time.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
+/// A step of the server's clock by more than this ends the log. A restore needs times that only increase.
+const CLOCK_STEP_MAX: Duration = Duration::from_secs(3);
+
 /// Writes the server's log stream to the backup logs of the current snapshots. See the [module
 /// documentation](self).
 pub(super) struct BackupLogWriter {
@@ -81,6 +84,21 @@ struct Progress {
     committed_ms: u64,
     /// The latest time of a marker.
     complete_ms: Option<u64>,
+    /// The time and the arrival of the record that was delayed least, which give the server's current time.
+    reference: (u64, Instant),
+}
+
+impl Progress {
+    /// Returns whether a record with the time `time_ms` shows a step of the server's clock. A stall delays records, but
+    /// never makes them early or reorders their times.
+    fn has_clock_stepped(&mut self, time_ms: u64, now: Instant) -> bool {
+        let (time, at_ms) = (Duration::from_millis(time_ms), Duration::from_millis);
+        let expected = at_ms(self.reference.0) + (now - self.reference.1);
+        if time > expected {
+            self.reference = (time_ms, now);
+        }
+        time > expected + CLOCK_STEP_MAX || time + CLOCK_STEP_MAX < at_ms(self.complete_ms.unwrap_or(0))
+    }
 }
 
 /// A backup log that is open for writing.
@@ -316,7 +334,7 @@ impl BackupLogWriter {
 
     /// Appends all complete records from the decoder to every open log.
     fn write_records(&mut self) -> Result<(), CommandError> {
-        let (mut records, mut has_entries) = (Vec::new(), false);
+        let (mut records, mut has_entries, mut result) = (Vec::new(), false, Ok(()));
         let failed = |reason: &dyn std::fmt::Display| {
             CommandError(format!("Error streaming the server's log: {reason}"))
         };
@@ -325,7 +343,12 @@ impl BackupLogWriter {
                 position: record.position,
                 committed_ms: record.time_ms,
                 complete_ms: None,
+                reference: (record.time_ms, Instant::now()),
             });
+            if last.has_clock_stepped(record.time_ms, Instant::now()) {
+                result = Err(failed(&"the server's clock has jumped"));
+                break;
+            }
             if !std::mem::replace(&mut self.has_header, true) {
                 if last.position.matches(&record.position) {
                     continue;
@@ -358,7 +381,7 @@ impl BackupLogWriter {
             log.segment.has_entries |= has_entries;
         }
         self.report_local_progress();
-        Ok(())
+        result
     }
 
     /// Starts the next segment of each log whose segment is large or, for a bucket, old.
@@ -477,5 +500,36 @@ async fn send_reports(mut client: Client, mut restorable_ms: watch::Receiver<u64
         )
         .await;
         sleep(REPORT_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lictor_proto::{LogIndex, Term};
+
+    use super::*;
+
+    #[test]
+    fn step_of_the_clock_is_told_from_a_stall() {
+        let start = Instant::now();
+        let has_stepped = |time_s: u64, arrived_s| {
+            let mut progress = Progress {
+                position: BackupLogPosition {
+                    index: LogIndex(1),
+                    term: Term(1),
+                    offset: 0,
+                    checksum: 0,
+                },
+                committed_ms: 1_000_000,
+                complete_ms: Some(1_000_000),
+                reference: (1_000_000, start),
+            };
+            progress.has_clock_stepped(time_s * 1000, start + Duration::from_secs(arrived_s))
+        };
+
+        assert!(!has_stepped(1_600, 600));
+        assert!(!has_stepped(1_001, 600));
+        assert!(has_stepped(1_600, 1));
+        assert!(has_stepped(400, 1));
     }
 }

@@ -3,17 +3,24 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lictor_proto::v1::{CheckRow, NodeRow, Register};
+use lictor_proto::v1::{CheckRow, NodeRow, Register, SilentNode};
 use lictor_proto::{Command, LogIndex};
+use lictor_state::age_ms;
 
-use super::{Run, deregister_command, track_since};
+use super::{AutopilotPlan, deregister_command, track_since};
+use crate::AutopilotInput;
 use crate::membership::ALIVE_WITHIN;
 use crate::membership::agent_heartbeats::AGENT_ALIVE_WITHIN;
 use crate::membership::health::NodeKind;
 
-/// Minimum of a client agent's failure timeout. It is longer than a server's, because an agent needs a few seconds to
-/// fail over to another server, and its sessions must survive that.
-const AGENT_FAILURE_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+/// A new leader fails no node on its predecessor's evidence for this long. An agent that returned during the election
+/// needs the time for its next heartbeat.
+const INHERITANCE_GRACE: Duration = Duration::from_millis(1500);
+
+/// The bounds of the interval at which the cluster clock advances for a failed agent. Between them, the interval is
+/// 1/16 of the agent's reconnect timeout.
+const CLOCK_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
 /// Minimum time before the catalog node of a server that is not a Raft member is marked as failed. The server may be
 /// about to join.
 const FORMER_SERVER_TIMEOUT_MIN: Duration = Duration::from_secs(30);
@@ -34,18 +41,39 @@ pub(super) struct NodeHealth {
     replaced_at: Option<LogIndex>,
     /// The end of the grace period after the latest restore.
     grace_until: Duration,
+    /// The silence that earlier leaders observed, by node name.
+    inherited: BTreeMap<String, Duration>,
+    /// The client agents and former servers that the last run found silent, but did not declare failed.
+    silent: Vec<(String, Duration)>,
 }
 
 impl NodeHealth {
-    /// Returns the due catalog updates. `observed_for` is the time for which this leader has run without a stall.
-    pub(super) fn updates(&mut self, run: &Run<'_>, observed_for: Duration) -> Vec<Command> {
-        let (input, now) = (run.input, run.now);
+    pub(super) fn inherit(&mut self, nodes: Vec<SilentNode>) {
+        let silences = nodes
+            .into_iter()
+            .map(|node| (node.node, Duration::from_millis(node.silence_ms)));
+        self.inherited.extend(silences);
+    }
+
+    pub(super) fn into_silent_nodes(self) -> Vec<(String, Duration)> {
+        self.silent
+    }
+
+    /// Adds the due catalog updates to `plan`. `observed_for` is the time for which this leader has run without a stall.
+    pub(super) fn update(
+        &mut self,
+        input: &AutopilotInput,
+        observed_for: Duration,
+        now: Duration,
+        plan: &mut AutopilotPlan,
+    ) {
         if self
             .replaced_at
             .replace(input.replaced_at)
             .is_some_and(|before| before != input.replaced_at)
         {
             self.grace_until = now + RESTORE_GRACE;
+            self.inherited.clear();
         }
         let former = input
             .nodes
@@ -57,47 +85,84 @@ impl NodeHealth {
             former.map(|(_, node, _)| node.node.clone()),
             now,
         );
-        let updates = input.nodes.0.iter().filter_map(|(kind, node, check)| {
-            let (is_alive, silence, timeout) = match *kind {
-                NodeKind::Member(id) => (
-                    input
-                        .survey
-                        .since_contact(id)
-                        .is_some_and(|ago| ago < ALIVE_WITHIN),
-                    input.survey.silence(id, run.membership),
-                    input.failure_timeout,
-                ),
-                NodeKind::FormerServer => (
-                    false,
-                    now.saturating_sub(*self.former_since.get(&node.node)?),
-                    input.failure_timeout.max(FORMER_SERVER_TIMEOUT_MIN),
-                ),
-                NodeKind::Agent(since_heartbeat) => (
-                    since_heartbeat.is_some_and(|ago| ago < AGENT_ALIVE_WITHIN),
-                    observed_for.min(since_heartbeat.unwrap_or(now.saturating_sub(self.grace_until))),
-                    input.failure_timeout.max(AGENT_FAILURE_TIMEOUT_MIN),
-                ),
-            };
-            if matches!(kind, NodeKind::Agent(_))
-                && silence.saturating_sub(timeout) > reconnect_timeout(node, input.reconnect_timeout)
-            {
-                return Some(deregister_command(&node.node));
+        self.silent.clear();
+        for (kind, node, check) in &input.nodes.0 {
+            if plan.commands.len() == HEALTH_UPDATES_MAX {
+                break;
             }
-            let check = check.as_deref()?;
-            match check.status.as_str() {
-                "passing" if silence > timeout => Some(set_health(
-                    node,
-                    check,
-                    "critical",
-                    "Agent not live or unreachable",
-                )),
-                "critical" if is_alive => {
-                    Some(set_health(node, check, "passing", "Agent alive and reachable"))
-                }
+            let (is_alive, observed, timeout) = self.observe(*kind, node, input, observed_for, now);
+            let inherited = match kind {
+                NodeKind::FormerServer | NodeKind::Agent(None) => self.inherited.get(&node.node).copied(),
                 _ => None,
+            };
+            let silence = observed + inherited.unwrap_or_default();
+            let failure = check.as_deref().filter(|check| check.status == "critical");
+            if matches!(kind, NodeKind::Agent(_)) && !is_alive {
+                let recorded_ms = failure.map(|check| age_ms(input.clock_ms, check.failed_at_ms));
+                let failed_for = observed
+                    .saturating_sub(timeout)
+                    .max(Duration::from_millis(recorded_ms.unwrap_or(0)));
+                let limit = reconnect_timeout(node, input.reconnect_timeout);
+                // An agent may have returned while there was no leader, or while this one stalled.
+                if failed_for > limit && observed >= AGENT_ALIVE_WITHIN {
+                    plan.commands.push(deregister_command(&node.node));
+                    continue;
+                }
+                let interval = failure.map(|_| (limit / 16).clamp(CLOCK_INTERVALS.0, CLOCK_INTERVALS.1));
+                plan.clock_interval = plan.clock_interval.into_iter().chain(interval).min();
             }
-        });
-        updates.take(HEALTH_UPDATES_MAX).collect()
+            let Some(check) = check.as_deref() else { continue };
+            match check.status.as_str() {
+                "passing" if silence > timeout && (inherited.is_none() || observed >= INHERITANCE_GRACE) => {
+                    plan.commands.push(set_health(
+                        node,
+                        check,
+                        "critical",
+                        "Agent not live or unreachable",
+                    ));
+                }
+                // Each server counts the silence of the other members by itself.
+                "passing" if silence >= AGENT_ALIVE_WITHIN && !matches!(kind, NodeKind::Member(_)) => {
+                    self.silent.push((node.node.clone(), silence));
+                }
+                "critical" if is_alive => {
+                    plan.commands
+                        .push(set_health(node, check, "passing", "Agent alive and reachable"));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns whether a node is alive, the silence that this leader knows of, and the silence at which the node fails.
+    fn observe(
+        &self,
+        kind: NodeKind,
+        node: &NodeRow,
+        input: &AutopilotInput,
+        observed_for: Duration,
+        now: Duration,
+    ) -> (bool, Duration, Duration) {
+        match kind {
+            NodeKind::Member(id) => (
+                input
+                    .survey
+                    .since_contact(id)
+                    .is_some_and(|ago| ago < ALIVE_WITHIN),
+                input.survey.silence(id, &input.membership),
+                input.failure_timeout,
+            ),
+            NodeKind::FormerServer => (
+                false,
+                now.saturating_sub(self.former_since.get(&node.node).copied().unwrap_or(now)),
+                input.failure_timeout.max(FORMER_SERVER_TIMEOUT_MIN),
+            ),
+            NodeKind::Agent(since_heartbeat) => (
+                since_heartbeat.is_some_and(|ago| ago < AGENT_ALIVE_WITHIN),
+                observed_for.min(since_heartbeat.unwrap_or(now.saturating_sub(self.grace_until))),
+                input.failure_timeout,
+            ),
+        }
     }
 }
 

@@ -102,6 +102,8 @@ fn leader(voters: u64, learners: u64, silences: &[(u64, u64)]) -> Leader {
         membership: Arc::new(membership),
         autopilot: Arc::default(),
         failure_timeout: FAILURE_TIMEOUT_MIN,
+        survey_age: Duration::ZERO,
+        clock_ms: 0,
         reconnect_timeout: Duration::ZERO,
         survey: Survey {
             commit: COMMIT,
@@ -218,7 +220,7 @@ fn stable_learner_is_promoted_and_replaces_only_a_dead_voter() {
     assert_eq!(changes(9, &[]), []);
     assert_eq!(changes(10, &[]), [PROMOTION]);
     assert_eq!(changes(10, &[(2, 3)]), [PROMOTION]);
-    assert_eq!(changes(10, &[(3, 6)]), [PROMOTION, removal(3)]);
+    assert_eq!(changes(10, &[(3, 11)]), [PROMOTION, removal(3)]);
     assert_eq!(
         changes(10, &[(2, 3), (3, 3)]),
         [],
@@ -324,7 +326,7 @@ fn cleanup_keeps_three_voters_and_follows_its_settings() {
 #[test]
 fn member_fails_only_if_a_quorum_misses_it_and_no_server_hears_from_it() {
     let health = |change: fn(&mut Leader)| {
-        leader(5, 0, &[(2, 6)])
+        leader(5, 0, &[(2, 11)])
             .with(change)
             .health(NodeKind::Member(RaftId(2)), "passing", 0..=0)
     };
@@ -346,7 +348,7 @@ fn member_fails_only_if_a_quorum_misses_it_and_no_server_hears_from_it() {
     );
     assert_eq!(health(|leader| leader.input.failure_timeout *= 2), "stays");
     for (ids, expected) in [(&[1][..], "critical"), (&[1, 3], "stays")] {
-        let leader = leader(5, 0, &[(2, 6)]).with(|leader| ids.iter().for_each(|id| restarted(leader, *id)));
+        let leader = leader(5, 0, &[(2, 11)]).with(|leader| ids.iter().for_each(|id| restarted(leader, *id)));
         assert_eq!(
             leader.health(NodeKind::Member(RaftId(2)), "passing", 0..=0),
             expected
@@ -357,7 +359,7 @@ fn member_fails_only_if_a_quorum_misses_it_and_no_server_hears_from_it() {
 #[test]
 fn survey_from_before_a_stall_is_ignored() {
     let health = |seconds: [u64; 2]| {
-        leader(3, 0, &[(2, 6)]).health(NodeKind::Member(RaftId(2)), "passing", seconds.into_iter())
+        leader(3, 0, &[(2, 11)]).health(NodeKind::Member(RaftId(2)), "passing", seconds.into_iter())
     };
 
     assert_eq!([health([0, 2]), health([0, 3])], ["critical", "stays"]);
@@ -386,9 +388,9 @@ fn every_removal_passes_the_safety_check() {
             "{kind:?}"
         );
     }
-    assert!(is_refused(leader(3, 0, &[(2, 1), (3, 6)]).join(server(9, 3))));
+    assert!(is_refused(leader(3, 0, &[(2, 1), (3, 11)]).join(server(9, 3))));
     assert!(is_refused(
-        leader(3, 0, &[(2, 1), (3, 6)]).remove(3, RemovalKind::ForceLeave)
+        leader(3, 0, &[(2, 1), (3, 11)]).remove(3, RemovalKind::ForceLeave)
     ));
     assert_eq!(
         with_failed_voter().remove(2, RemovalKind::ForceLeave),
@@ -501,13 +503,13 @@ fn new_server_replaces_only_silent_members_with_its_name_or_node_id() {
     };
 
     assert!(
-        leader(3, 0, &[(3, 4)])
+        leader(3, 0, &[(3, 9)])
             .join(server(9, 3))
             .unwrap_err()
             .contains("already has this name")
     );
     assert_eq!(
-        leader(3, 0, &[(3, 5)]).join(server(9, 3)),
+        leader(3, 0, &[(3, 10)]).join(server(9, 3)),
         Ok(vec![removal(3), learner])
     );
     assert_eq!(
@@ -515,13 +517,13 @@ fn new_server_replaces_only_silent_members_with_its_name_or_node_id() {
         Ok(vec![removal(3), learner])
     );
     assert!(
-        leader(5, 0, &[(3, 5)])
+        leader(5, 0, &[(3, 10)])
             .join(two_members.clone())
             .unwrap_err()
             .contains("already has this node ID")
     );
     assert_eq!(
-        leader(5, 0, &[(3, 5), (4, 5)]).join(two_members),
+        leader(5, 0, &[(3, 10), (4, 10)]).join(two_members),
         Ok(vec![removal(3), removal(4), learner])
     );
 }
@@ -627,6 +629,60 @@ fn agent_is_deregistered_after_its_own_reconnect_timeout() {
     };
 
     assert_eq!([health(15), health(16)], ["stays", "removed"]);
+}
+
+#[test]
+fn server_survives_a_silence_of_ten_seconds() {
+    let health = leader(3, 0, &[(2, 10)]).health(NodeKind::Member(RaftId(2)), "passing", 0..=0);
+
+    assert_eq!(health, "stays");
+}
+
+#[test]
+fn new_leader_continues_the_silence_of_an_agent_that_it_has_not_heard() {
+    let health = |kind, silence_ms, seconds: &[u64]| {
+        let inherit = |leader: &mut Leader| {
+            leader.autopilot.inherit(vec![SilentNode {
+                node: String::new(),
+                silence_ms,
+            }]);
+        };
+        leader(1, 0, &[])
+            .with(inherit)
+            .health(kind, "passing", seconds.iter().copied())
+    };
+    let (never, heard) = (
+        NodeKind::Agent(None),
+        NodeKind::Agent(Some(Duration::from_secs(3))),
+    );
+
+    assert_eq!(health(never, 8_000, &[0, 1, 2]), "stays");
+    assert_eq!(health(never, 8_000, &[0, 1, 2, 3]), "critical");
+    assert_eq!(health(never, 9_900, &[0, 1]), "stays");
+    assert_eq!(health(heard, 8_000, &[0, 1, 2, 3]), "stays");
+    assert_eq!(health(never, 8_000, &[0, 5, 6, 7, 8, 9]), "stays");
+}
+
+#[test]
+fn new_leader_removes_an_agent_that_failed_long_ago_unless_it_returns() {
+    let health = |kind, last| {
+        let leader = leader(1, 0, &[]).with(|leader| leader.input.clock_ms = 73 * 3_600_000);
+        leader.health(kind, "critical", 0..=last)
+    };
+
+    assert_eq!(health(NodeKind::Agent(None), 2), "stays");
+    assert_eq!(health(NodeKind::Agent(None), 3), "removed");
+    assert_eq!(health(NodeKind::Agent(Some(Duration::ZERO)), 3), "passing");
+}
+
+#[test]
+fn old_survey_permits_no_membership_change() {
+    let changes = |survey_age| {
+        let leader = leader(5, 0, &[(2, 11)]).with(|leader| leader.input.survey_age = survey_age);
+        leader.changes_at(1).len()
+    };
+
+    assert_eq!([changes(Duration::ZERO), changes(Duration::from_secs(3))], [1, 0]);
 }
 
 #[test]

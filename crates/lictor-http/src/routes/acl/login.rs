@@ -116,7 +116,13 @@ async fn issue_token(
         description,
         meta,
     )?;
-    tokens::store_token(ctx, &Permit::for_login(identity), token, true).await
+    tokens::store_token(
+        ctx,
+        &Permit::for_login(identity),
+        token,
+        tokens::TokenWrite::CreateWithTtl,
+    )
+    .await
 }
 
 /// Handles `POST /v1/acl/logout`: deletes the request's token.

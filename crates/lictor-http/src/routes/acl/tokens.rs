@@ -7,7 +7,7 @@ use bytes::Bytes;
 use lictor_auth::{DownPolicy, RuleSource, is_expired, now_ns};
 use lictor_proto::builtin_acl::{ANONYMOUS_ACCESSOR_ID, MANAGEMENT_POLICY_ID};
 use lictor_proto::go_json::{DecodeError, Object};
-use lictor_proto::v1::{AclBootstrap, AclTokenRow, acl_delete, acl_set};
+use lictor_proto::v1::{AclBootstrap, AclSet, AclTokenRow, acl_delete, acl_set};
 use lictor_proto::{Command, go_compat};
 use lictor_state::{State, WatchScope};
 use serde::Serialize;
@@ -17,8 +17,7 @@ use uuid::Uuid;
 use super::{
     Attachments, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy, authorize_write, body, check_enabled,
     delete, format_id, format_time, hash, links, new_id, parse_id, parse_time, propose, read,
-    read_authorized, resolve, set, to_links, to_node_identities, to_service_identities,
-    to_templated_policies,
+    read_authorized, resolve, to_links, to_node_identities, to_service_identities, to_templated_policies,
 };
 use crate::request::acl::Permit;
 use crate::request::context::{RequestContext, Verb};
@@ -272,17 +271,34 @@ async fn clone(mut ctx: RequestContext, id: &[u8]) -> Result<Reply, ApiError> {
         created_ns: now_ns(),
         ..(*old).clone()
     };
-    store_token(&ctx, &permit, row, true).await
+    store_token(&ctx, &permit, row, TokenWrite::Create).await
+}
+
+/// The kind of a write of a token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TokenWrite {
+    Update,
+    Create,
+    /// The token lives for a duration. The leader's clock decides when that ends, because the leader deletes the token.
+    CreateWithTtl,
 }
 
 pub(super) async fn store_token(
     ctx: &RequestContext,
     permit: &Permit,
     row: AclTokenRow,
-    is_new: bool,
+    write: TokenWrite,
 ) -> Result<Reply, ApiError> {
     let id = row.accessor.clone();
-    set(ctx, permit, acl_set::Row::Token(row), is_new).await?;
+    let command = Command::AclSet(AclSet {
+        is_new: write != TokenWrite::Update,
+        token_ttl_ns: match write {
+            TokenWrite::CreateWithTtl => row.expires_ns.saturating_sub(row.created_ns),
+            _ => 0,
+        },
+        row: Some(acl_set::Row::Token(row)),
+    });
+    propose(ctx, permit, command).await?;
     let view = ctx.api.node.view();
     let written = view.acl_token(&id);
     let written = written
@@ -464,6 +480,11 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
         |name| Some(&view.acl_policy_by_name(name)?.id),
     )?;
     request.attachments.check(OBJECT_KIND)?;
+    let write = match id {
+        Some(_) => TokenWrite::Update,
+        None if request.ttl_ns != 0 => TokenWrite::CreateWithTtl,
+        None => TokenWrite::Create,
+    };
     let row = AclTokenRow {
         description: request.description,
         policies,
@@ -474,7 +495,7 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
         ..row
     };
     drop(view);
-    store_token(&ctx, &permit, row, id.is_none()).await
+    store_token(&ctx, &permit, row, write).await
 }
 
 /// Parses and validates an accessor ID or secret ID that the API client chose for a new token. Returns `None`
@@ -544,7 +565,13 @@ pub(crate) async fn bootstrap(mut ctx: RequestContext) -> Result<Reply, ApiError
         return Err(not_allowed());
     }
     let result = propose(&ctx, &Permit::for_acl_bootstrap(), Command::AclBootstrap(command)).await;
-    result.map_err(|error| if last == 0 { error } else { not_allowed() })?;
+    result.map_err(|error| {
+        if last == 0 || error.is_unavailable() {
+            error
+        } else {
+            not_allowed()
+        }
+    })?;
     if let Some(file) = reset {
         // Ignore a failure to delete the reset file: this bootstrap changed the reset index, so the file
         // cannot permit another one.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use lictor_core::{AttemptEnd, ProposeError, Verdict};
+use lictor_core::{ProposeError, Verdict};
 use lictor_peer::RpcError;
 use lictor_proto::v1::AgentProposal;
 use lictor_proto::{Command, LogIndex, RaftId, Term};
@@ -45,13 +45,7 @@ impl Upstream {
                 && let Some(identity) = write.start(self.writes_since(server))
             {
                 let result = self.attempt(server, &proposal, identity, deadline).await;
-                let end = match &result {
-                    Ok(_) => AttemptEnd::Completed,
-                    Err(ProposeError::NoLeader) => AttemptEnd::Declined,
-                    Err(ProposeError::OutcomeUnknown) => AttemptEnd::Lost,
-                    Err(_) => AttemptEnd::Refused,
-                };
-                match write.finish(end) {
+                match write.finish_with(&result) {
                     Verdict::Respond => {
                         let (applied, outcome) = result?;
                         self.apply_locally(applied, command);

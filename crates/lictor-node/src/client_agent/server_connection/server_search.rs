@@ -69,6 +69,8 @@ pub(super) struct SearchState {
     unjoined: BTreeSet<String>,
     /// The time of the latest response from a server of the agent's cluster.
     last_contact: Option<Instant>,
+    /// Whether the agent has ever had an upstream server.
+    pub(super) has_had_upstream: bool,
     /// The applied index in the latest response of the upstream server.
     applied: u64,
     /// The committed index in that response, if the server deduplicates writes.
@@ -103,6 +105,7 @@ impl SearchState {
     /// Records a response of the upstream server.
     pub(super) fn record_response(&mut self, reply: &AgentHeartbeatReply, latency: Duration) {
         self.record_contact();
+        self.has_had_upstream = true;
         (self.applied, self.latency) = (reply.applied, latency);
         self.writes_since = reply.writes_since.map(LogIndex);
         self.responses += u64::from(reply.leader_notified);
