@@ -14,10 +14,11 @@
 #                    SEED=7 with a trace; each runs in every fault profile, or only in SIM_PROFILE
 # make mutations     check that the simulator and the robustness test catch the bugs in tests/mutations, or only those in
 #                    MUTATIONS; needs Python, and root for the robustness test
-# make soak          run the next four targets
+# make soak          run the next five targets
 # make mixed-load    run mixed load for SOAK_SECONDS=600
 # make rolling-upgrades
 #                    restart the servers of a cluster under load, UPGRADES=3 times
+# make single-faults stall, pause, kill and cut off one server under load, FAULT_ROUNDS=20 times each; partitions need root
 # make robustness    inject random faults and check the history for ROBUSTNESS_SECONDS=3600; needs root
 # make large-state   run a cluster with LARGE_STATE_MIB=4096 of values and LARGE_STATE_MEMORY_MIB=1024 per server;
 #                    needs 40 GiB in TMPDIR
@@ -86,7 +87,7 @@ TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_c
     consul_parity:: prepared_queries:: api_extensions:: leader_election:: --skip fair_locks::
 
 .PHONY: run check test build install lint doc deps ui proto dist consul upgrade-baseline nightly upgrade sim mutations soak \
-    mixed-load rolling-upgrades robustness large-state fuzz coverage openapi differential differential-fixed clients \
+    mixed-load rolling-upgrades single-faults robustness large-state fuzz coverage openapi differential differential-fixed clients \
     deployments hcl x509 sockaddr bench performance-page macos-check
 .DEFAULT_GOAL := build
 
@@ -173,7 +174,7 @@ nightly:
 # Runs a Rust test against SUITE_BIN, as a stage of scripts/run-test-stages.
 SUITE_TEST := LICTOR_BIN=$(SUITE_BIN) $(CARGO_TEST) --test
 
-soak: large-state mixed-load rolling-upgrades robustness
+soak: large-state mixed-load rolling-upgrades single-faults robustness
 
 large-state: $(if $(LICTOR_BIN),,build)
 	LARGE_STATE_MIB=$(or $(LARGE_STATE_MIB),4096) LARGE_STATE_MEMORY_MIB=$(or $(LARGE_STATE_MEMORY_MIB),1024) \
@@ -184,6 +185,9 @@ mixed-load: $(if $(LICTOR_BIN),,build)
 
 rolling-upgrades: $(if $(LICTOR_BIN),,build)
 	UPGRADES=$(or $(UPGRADES),3) scripts/run-test-stages $@ "$(SUITE_TEST) cluster $(ALL) --nocapture an_upgrade_of"
+
+single-faults: $(if $(LICTOR_BIN),,build)
+	FAULT_ROUNDS=$(or $(FAULT_ROUNDS),20) scripts/run-test-stages $@ "$(SUITE_TEST) cluster $(ALL) --nocapture single_faults::"
 
 robustness: $(if $(LICTOR_BIN),,build)
 	@scripts/install-deps test

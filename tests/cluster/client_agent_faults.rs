@@ -15,10 +15,10 @@ use rustix::process::Signal;
 use crate::{TIMEOUT, with_cluster};
 
 /// A request that runs in the background. It yields the response and the time that the response took.
-struct Pending(JoinHandle<Result<(Response, Duration)>>);
+pub(crate) struct Pending(JoinHandle<Result<(Response, Duration)>>);
 
 impl Pending {
-    fn send(server: &Server, method: &'static str, target: &str) -> Self {
+    pub(crate) fn send(server: &Server, method: &'static str, target: &str) -> Self {
         let mut client = server.client().with_timeout(Duration::from_secs(40));
         let target = target.to_owned();
         Self(std::thread::spawn(move || {
@@ -28,7 +28,7 @@ impl Pending {
         }))
     }
 
-    fn join(self) -> Result<(Response, Duration)> {
+    pub(crate) fn join(self) -> Result<(Response, Duration)> {
         self.0.join().map_err(|_| anyhow!("a client thread panicked"))?
     }
 
@@ -47,7 +47,7 @@ impl Pending {
 
 /// Returns the number of the agent's upstream server. That server produces the member list, and lists itself
 /// first.
-fn upstream(cluster: &Cluster, agent: &Server) -> Result<usize> {
+pub(crate) fn upstream(cluster: &Cluster, agent: &Server) -> Result<usize> {
     let members = agent.get("/v1/agent/members")?.json()?;
     let mut numbers = cluster.all().into_iter();
     numbers
@@ -271,7 +271,7 @@ fn client_agent_that_is_cut_off_ends_its_watches() -> Result<()> {
 }
 
 /// Waits until a list of locks shows `waiter`.
-fn await_waiter(server: &Server, list: &str, waiter: &str) -> Result<()> {
+pub(crate) fn await_waiter(server: &Server, list: &str, waiter: &str) -> Result<()> {
     wait_until("the request to join the lock queue", TIMEOUT, || {
         Ok(server.get(list)?.text().contains(waiter).then_some(()))
     })

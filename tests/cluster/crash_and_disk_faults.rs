@@ -299,7 +299,7 @@ int fdatasync(int fd) { return act("fdatasync", fd); }
 "#;
 
 /// Duration of the disk stall. It exceeds the time after which a silent server is marked as failed.
-const STALL_DURATION: Duration = Duration::from_secs(8);
+const STALL_DURATION: Duration = Duration::from_secs(13);
 
 fn with_faulty_disk(test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use crate::{FAST_PROMOTION_HCL, TIMEOUT, ensure_no_failed_writes, term, with_cluster};
 
 /// Downtime that exceeds the time after which a silent server is marked as failed.
-const DOWNTIME: Duration = Duration::from_secs(8);
+const DOWNTIME: Duration = Duration::from_secs(13);
 
 /// Returns the numbers of the voters, according to one server's Raft configuration.
 pub(crate) fn voters(cluster: &Cluster, at: usize) -> Result<Vec<usize>> {

@@ -3,8 +3,10 @@
 //! one. The simulator checks that commands wait for the cluster version that they require.
 
 use std::io::{Read as _, Write as _};
+use std::net::SocketAddr;
 use std::net::TcpStream;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lictor_tests::{Cluster, Load, Server, ServerOptions, skip, wait_until};
@@ -12,7 +14,7 @@ use rustix::process::Signal;
 
 use crate::server_maintenance::{await_healthy, await_log_text};
 use crate::stored_settings::set_coordinate;
-use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories, with_cluster};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT, ensure_no_failed_writes, verify_histories, with_cluster};
 
 /// Returns the binary of the older build to upgrade from (the upgrade baseline), if `$LICTOR_BASELINE` names
 /// one.
@@ -53,6 +55,19 @@ fn ensure_version_2_waits(server: &Server) -> Result<()> {
     Ok(())
 }
 
+/// Kills the leader of an upgraded cluster under load through `agents`, of which the second runs the baseline.
+fn ensure_only_old_agent_fails_writes(cluster: &mut Cluster, agents: &[SocketAddr]) -> Result<()> {
+    let load = Load::start("agents", agents);
+    // The agent learns the cluster version with a heartbeat, and the other servers from the log.
+    cluster.await_ready()?;
+    std::thread::sleep(Duration::from_secs(2));
+    restart_with_binary(cluster, cluster.await_leader(&[0, 1, 2])?, None)?;
+    load.await_more(100)?;
+    let histories = load.stop()?;
+    verify_histories(cluster, &[0, 1, 2], &histories)?;
+    ensure_no_failed_writes(&histories[..1], "at the upgraded agent")
+}
+
 #[test]
 #[ignore = "needs the upgrade baseline; run `make upgrade-baseline`"]
 fn rolling_upgrade_allows_rollback_until_the_cluster_version_rises() -> Result<()> {
@@ -69,7 +84,18 @@ fn rolling_upgrade_allows_rollback_until_the_cluster_version_rises() -> Result<(
             }
             cluster.await_ready()?;
             let initial = cluster_version(cluster.server(0))?;
-            let load = Load::start("load", &cluster.http_addrs(&[0, 1, 2]));
+            let mut agents = [
+                cluster.start_client_agent("new")?,
+                cluster.start_client_agent("old")?,
+            ];
+            agents[1].kill()?;
+            agents[1].relaunch_as(Some(baseline.clone()))?;
+            agents[1].await_ready()?;
+            let of_agents = agents.each_ref().map(Server::http_addr).to_vec();
+            let load = Load::start(
+                "load",
+                &[cluster.http_addrs(&[0, 1, 2]), of_agents.clone()].concat(),
+            );
             for program in [None, Some(&baseline)] {
                 for number in [0, 1] {
                     restart_with_binary(cluster, number, program)?;
@@ -91,6 +117,7 @@ fn rolling_upgrade_allows_rollback_until_the_cluster_version_rises() -> Result<(
             })?;
             load.await_more(100)?;
             verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
+            ensure_only_old_agent_fails_writes(cluster, &of_agents)?;
 
             if target == initial {
                 restart_with_binary(cluster, 0, Some(&baseline))?;

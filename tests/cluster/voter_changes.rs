@@ -196,7 +196,7 @@ fn follower_that_only_the_leader_cannot_reach_keeps_its_locks() -> Result<()> {
         };
 
         cut(leader)?;
-        ensure_locks_stay_held(cluster.server(leader), "lock", Duration::from_secs(6))?;
+        ensure_locks_stay_held(cluster.server(leader), "lock", Duration::from_secs(11))?;
         let force_leave = format!("/v1/agent/force-leave/{}", cluster.server(cut_off).node());
         ensure!(cluster.server(witness).put(&force_leave, "")?.status == 200);
         ensure_locks_stay_held(cluster.server(leader), "lock", Duration::from_secs(6))?;
