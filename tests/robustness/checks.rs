@@ -10,7 +10,7 @@ use lictor_sim::invariants::{Acquisition, FencingChecker, LockChecker};
 use crate::history::{
     AGENTS, Cursor, DELIVERY_TIME, History, Key, MS, Read, SECOND, SESSION_TTL, Time, View, all_keys, overlap,
 };
-use crate::lock_commands;
+use crate::{counters, lock_commands};
 
 /// The time after which a request fails if there is no leader.
 const NO_LEADER_TIMEOUT: Time = 7 * SECOND;
@@ -37,6 +37,10 @@ pub(crate) enum Violation {
     UnlockedJob,
     /// A backup lacks a write that its agent had the time to save.
     BackupGap,
+    /// A counter shows that a write was applied twice, or that its client got the result of a repeat.
+    NotExactlyOnce,
+    /// A request failed at a healthy member while only one server was faulty.
+    FailedRequest,
 }
 
 /// The evidence for each kind of violation.
@@ -53,6 +57,12 @@ pub(crate) fn check(history: &History) -> (Violations, usize) {
     }
     for evidence in lock_commands::check(history, SLACK) {
         checker.report(Violation::UnlockedJob, evidence);
+    }
+    for evidence in counters::wrong_results(history) {
+        checker.report(Violation::NotExactlyOnce, evidence);
+    }
+    for evidence in counters::failed_requests(history) {
+        checker.report(Violation::FailedRequest, evidence);
     }
     let undecided = all_keys().filter(|&key| !checker.check_linearizable(key)).count();
     for read in &history.reads {

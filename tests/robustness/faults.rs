@@ -11,6 +11,7 @@ use lictor_tests::{Client, Cluster, Network, Rng, Server, ServerOptions, wait_un
 use rustix::process::Signal;
 use serde_json::json;
 
+use crate::counters::SingleFault;
 use crate::epoch::{BALLAST, Epoch, empty_view, had_no_effect};
 use crate::history::{
     AGENTS, BACKUP_RESTART_TIME, Cursor, CutOff, DELIVERY_TIME, ENDPOINTS, Group, MS, Read, Restore, SECOND,
@@ -125,7 +126,8 @@ impl Injector<'_> {
             epoch.history().cut_offs.push(CutOff { endpoints, during });
             Ok(())
         };
-        match fault {
+        let start = epoch.now();
+        let result = match fault {
             Fault::KillServer => self.while_killed(&[server], hold),
             Fault::KillAgent => self.while_killed(&[agent], hold),
             Fault::PauseServer => self.pause(server, SECOND + short),
@@ -161,7 +163,16 @@ impl Injector<'_> {
             }
             Fault::RestoreUnwatched => self.restore_unwatched(server),
             Fault::InterruptBackup => self.interrupt_backup(server, short),
+        };
+        if matches!(
+            fault,
+            Fault::KillServer | Fault::PauseServer | Fault::IsolateServer
+        ) {
+            // The next fault starts later than this.
+            let during = start..epoch.now() + DELIVERY_TIME;
+            epoch.history().single_faults.push(SingleFault { server, during });
         }
+        result
     }
 
     fn vanish_connections(&mut self, server: usize) -> Result<()> {

@@ -7,6 +7,7 @@ use std::ops::Range;
 use lictor_proto::SessionId;
 use lictor_sim::invariants::linearizability::{Action, Operation};
 
+use crate::counters::{Anomaly, SingleFault};
 use crate::lock_commands::Job;
 
 /// Microseconds, usually since the start of the epoch.
@@ -182,6 +183,8 @@ pub(crate) struct History {
     pub(crate) reads: Vec<Read>,
     pub(crate) holds: Vec<Hold>,
     pub(crate) jobs: Vec<Job>,
+    pub(crate) anomalies: Vec<Anomaly>,
+    pub(crate) single_faults: Vec<SingleFault>,
     /// For each forced release of a lock of the jobs, its number and the time from the request to its acknowledgement.
     pub(crate) lock_deletions: Vec<(u64, Range<Time>)>,
     pub(crate) restores: Vec<Restore>,

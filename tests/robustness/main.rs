@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! epoch ─┬─ clients, watchers ── requests ──┐
+//!        ├─ counters ── anomalies ──────────┤
 //!        ├─ lock commands ── jobs ──────────┤
 //!        ├─ faults ── every kind once ──────┼──> history ──> checks
 //!        ├─ snapshot agents ── restores ────┤
@@ -16,6 +17,7 @@
 mod backups;
 mod checks;
 mod clients;
+mod counters;
 mod epoch;
 mod faults;
 mod history;
@@ -59,7 +61,8 @@ const WRITERS: [(Group, Time); 5] = [
 ];
 
 /// The counted events that every run must have, apart from the faults and the forms of watch.
-const REQUIRED: [&str; 22] = [
+const REQUIRED: [&str; 23] = [
+    "increment",
     "get",
     "put",
     "cas",
@@ -160,6 +163,9 @@ fn run_epoch(number: u64, cluster: &mut Cluster, network: &Network, rng: &mut Rn
             scope.spawn(move || clients::probe_stalls(epoch, endpoint));
         }
         let mut threads = Vec::new();
+        for (endpoint, rng) in ENDPOINTS.map(|endpoint| (endpoint, new_rng())) {
+            threads.push(scope.spawn(move || counters::run(epoch, endpoint, rng)));
+        }
         for (group, pause_max) in WRITERS {
             let rng = new_rng();
             threads.push(scope.spawn(move || clients::write_and_read(epoch, rng, group, pause_max)));
