@@ -208,6 +208,20 @@ class Daemon:
         log(f"{self.host.name}: sending {signal_number.name}")
         self.process.send_signal(signal_number)
 
+    def stall_disk(self, seconds, during=lambda: None):
+        """Blocks the process's fsyncs for `seconds`, and calls `during` once they are blocked."""
+        log(f"{self.host.name}: stalling the disk for {seconds} s")
+        calls = "fsync,fdatasync"
+        options = f"-f -o /dev/null -e trace={calls} -e inject={calls}:delay_enter={2 * seconds}s -p {self.process.pid}"
+        with subprocess.Popen(["strace", *options.split()], stderr=subprocess.PIPE, text=True) as tracer:
+            if "attached" not in (message := tracer.stderr.readline()):
+                raise Failure(f"strace failed to attach: {message}")
+            # The kernel resumes the blocked calls when their tracer exits.
+            timer = threading.Timer(seconds, tracer.kill)
+            timer.start()
+            during()
+            timer.join()
+
     @contextlib.contextmanager
     def exiting(self):
         """Allows the process to exit during the block, and waits for its exit afterwards."""

@@ -1,8 +1,10 @@
 """Real Patroni and PostgreSQL. Applications find the primary through dnsmasq and the system resolver."""
 
+import signal
+import time
 from pathlib import Path
 
-from checks import Skip, eventually, eventually_equal, expect
+from checks import Failure, Skip, eventually, eventually_equal, expect, log
 from cluster import GOSSIP_KEY, READ_CATALOG, Cluster, agent_rules, expect_refused
 from network import Daemon
 from pki import Authority
@@ -14,6 +16,10 @@ SCOPE = "orders"
 ROW = "written before the failover"
 PRIMARY = f"primary.{SCOPE}.service.consul"
 REPLICA = f"replica.{SCOPE}.service.consul"
+DEFAULT_TIMING = {"ttl": 30, "loop_wait": 10, "retry_timeout": 10}
+# The primary demotes itself after `retry_timeout` without a cluster leader. The default is too short for Consul's restarts on a
+# loaded machine.
+PATIENT_TIMING = {"ttl": 45, "loop_wait": 2, "retry_timeout": 20}
 
 
 def postgres_bin_dir():
@@ -23,12 +29,9 @@ def postgres_bin_dir():
     return str(installed[-1].parent)
 
 
-def start_patroni(host, consul):
-    """Starts a member whose `consul` section has the given settings."""
+def start_patroni(host, consul, dcs=PATIENT_TIMING):
+    """Starts a member whose `consul` and `dcs` sections have the given settings, and returns its daemon."""
     host.make_directories("/opt/postgres", "/run/postgresql", owner="postgres")
-    # The primary demotes itself after `retry_timeout` without a cluster leader. The default of 10 s is too short for Consul on
-    # a loaded machine.
-    dcs = {"ttl": 45, "loop_wait": 2, "retry_timeout": 20}
     postgresql = {"listen": "0.0.0.0:5432", "connect_address": f"{host.address}:5432", "bin_dir": postgres_bin_dir()}
     postgresql |= {"data_dir": "/opt/postgres/data", "pgpass": "/opt/postgres/pgpass", "parameters": {"shared_buffers": "16MB"}}
     postgresql |= {"authentication": {"superuser": {"username": "postgres"}, "replication": {"username": "replicator"}}}
@@ -37,7 +40,7 @@ def start_patroni(host, consul):
     config |= {"restapi": {"listen": "0.0.0.0:8008", "connect_address": f"{host.address}:8008"}, "watchdog": {"mode": "off"}}
     # JSON is valid YAML.
     host.write("/etc/patroni/patroni.yml", config)
-    Daemon(host, "patroni", "/usr/bin/patroni /etc/patroni/patroni.yml", user="postgres")
+    return Daemon(host, "patroni", "/usr/bin/patroni /etc/patroni/patroni.yml", user="postgres")
 
 
 def psql(host, server, statement):
@@ -149,4 +152,61 @@ def autobase(network):
     fail_over(application, members)
 
 
-PATTERNS = [patroni, autobase]
+def patroni_stalls(network):
+    """Patroni with its default timing beside client agents, while the disks of the servers stall."""
+    postgres_bin_dir()
+    cluster = machines(network, clients=["db1", "db2"])
+    primary, replica = cluster.clients
+    cluster.start()
+    cluster.wait_until_healthy()
+
+    def lock():
+        [row] = replica.api(f"kv/service/{SCOPE}/leader")
+        return row["Session"], row["CreateIndex"], row["LockIndex"]
+
+    def leader():
+        address = replica.api("status/leader")
+        return next((server for server in cluster.servers if address == f"{server.address}:8300"), cluster.servers[0])
+
+    def role(member):
+        return psql(member, member.address, "select pg_is_in_recovery(), pg_postmaster_start_time()")
+
+    def write_once():
+        """Makes the leader call fsync. The result does not matter."""
+        replica.run("consul kv put other x || true")
+
+    daemon = start_patroni(primary, {"host": "127.0.0.1:8500"}, DEFAULT_TIMING)
+    held = eventually("the first member holds the lock", lock)
+    start_patroni(replica, {"host": "127.0.0.1:8500"}, DEFAULT_TIMING)
+    eventually_equal("the second member's recovery mode", lambda: role(replica)[0], "t")
+    before = role(primary)
+
+    # A client agent of Lictor uses one server, and lists it first. That server must be among the followers.
+    if not network.is_consul and primary.api("agent/members")[0]["Name"] == leader().name:
+        primary.run("consul operator raft transfer-leader")
+    first_leader = eventually("there is a leader", leader)
+    followers = [server for server in cluster.servers if server is not first_leader]
+    for follower in sorted(followers, key=lambda server: server.name != primary.api("agent/members")[0]["Name"]):
+        follower.daemon.stall_disk(25, during=lambda: first_leader.api("kv/other", follower.name))
+        time.sleep(DEFAULT_TIMING["loop_wait"])
+        expect("the primary's role and start time", role(primary), before)
+        expect("the lock", lock(), held)
+
+    # The client agent keeps running, so only the session's TTL ends the lock.
+    daemon.stop(signal.SIGKILL)
+    died = time.monotonic()
+    # The TTL, the replica's next loop, and time for the stalls and the promotion.
+    allowed = DEFAULT_TIMING["ttl"] + DEFAULT_TIMING["loop_wait"] + 10
+    stalls = 0
+    while role(replica)[0] == "t":
+        elapsed = time.monotonic() - died
+        if elapsed > allowed:
+            raise Failure(f"the replica was not promoted within {allowed} s of the primary's death")
+        if elapsed >= 15 * stalls:
+            stalls += 1
+            leader().daemon.stall_disk(1, during=write_once)
+        time.sleep(0.5)
+    log(f"the replica was promoted after {time.monotonic() - died:.0f} s and {stalls} stalls of the leader's disk")
+
+
+PATTERNS = [patroni, autobase, patroni_stalls]
