@@ -91,6 +91,14 @@ impl Cluster {
     /// Injects `fault` into the leader and returns the time until another server acknowledges a write.
     pub(crate) fn fail_leader(&mut self, fault: Fault) -> Result<Duration> {
         self.wait_for_all_voters()?;
+        let elapsed = self.interrupt_leader(fault, Duration::ZERO);
+        self.wait_until_healthy()?;
+        std::thread::sleep(SETTLE_TIME);
+        elapsed
+    }
+
+    /// Like [`Self::fail_leader`], but the fault lasts for at least `duration`, and the server may still be recovering.
+    pub(crate) fn interrupt_leader(&mut self, fault: Fault, duration: Duration) -> Result<Duration> {
         let leader = self.leader()?;
         let started = Instant::now();
         match fault {
@@ -100,13 +108,18 @@ impl Cluster {
         let survivors = self.servers.iter().enumerate().filter(|(at, _)| *at != leader);
         let survivors: Vec<&Server> = survivors.map(|(_, server)| server).collect();
         let elapsed = first_write(&survivors, started);
+        std::thread::sleep(duration.saturating_sub(started.elapsed()));
         match fault {
             Fault::Kill => self.servers[leader].relaunch()?,
             Fault::Pause => self.servers[leader].signal(Signal::CONT)?,
         }
-        self.wait_until_healthy()?;
-        std::thread::sleep(SETTLE_TIME);
         elapsed
+    }
+
+    /// Waits until the cluster can survive another fault.
+    pub(crate) fn await_recovery(&mut self) -> Result<()> {
+        self.wait_until_healthy()?;
+        self.wait_for_all_voters()
     }
 
     /// Restarts one server after the other, as for an upgrade.

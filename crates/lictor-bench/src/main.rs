@@ -38,6 +38,7 @@ mod scenario_runner;
 mod scenarios;
 mod server_process;
 mod session_destroy;
+mod single_faults;
 mod value_client;
 mod workloads;
 

@@ -70,6 +70,12 @@ impl Bench {
                 });
                 Ok(())
             },
+            Phase::SingleFaults => |bench, binary| {
+                bench.measure_each(Phase::SingleFaults, binary.product, |bench, id| {
+                    bench.measure_single_faults(id, binary)
+                });
+                Ok(())
+            },
             Phase::Disk => Self::run_disk_phase,
             Phase::ClusterMillion => Self::run_cluster_million_phase,
             Phase::Large => Self::run_large_phase,

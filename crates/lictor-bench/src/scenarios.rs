@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use crate::metrics::Metric::{
-    self, ControlRatio, Cpu, CpuRatio, DiskPerByte, IdleCpu, Memory, P50, P99, Rate, Sent, Sessions, Time,
-    Written,
+    self, ControlRatio, Cpu, CpuRatio, DiskPerByte, Failed, IdleCpu, Memory, P50, P99, Rate, Sent, Sessions,
+    Time, Worst, Written,
 };
 use crate::metrics::Target::{self, AtLeast, AtMost, AtMostMultiple, Fraction, Multiple, Unchanged};
 use crate::server_process::Product;
@@ -50,6 +50,8 @@ pub(crate) enum Phase {
     Cluster,
     /// Faults of the leader of three servers. Each scenario starts a new cluster, and repeats its fault.
     Failover,
+    /// Faults of one of three servers while 64 clients write elsewhere. Each scenario starts a new cluster.
+    SingleFaults,
     /// A three-server cluster with one large key. Each measurement round starts a new cluster.
     Disk,
     /// Scenarios on a three-server cluster with one million keys. Each measurement round starts a new
@@ -81,6 +83,7 @@ impl Phase {
             | Self::ListWatchers
             | Self::Fleet
             | Self::Failover
+            | Self::SingleFaults
             | Self::Disk
             | Self::ClusterMillion
             | Self::Large
@@ -190,6 +193,8 @@ const CPU_OF_CONTROL: (Metric, Target) = (CpuRatio, at_most(1.03, 1.07));
 const CPU_OF_BASELINE: &[(Metric, Target)] = &[(Cpu, at_most_times(1.03, 1.07))];
 /// The floor allows for the randomness of election timeouts.
 const FAILOVER_OF_BASELINE: &[(Metric, Target)] = &[(P50, at_most_times(1.0, 1.1))];
+const CLUSTER_CPU_OF_BASELINE: &[(Metric, Target)] = &[(Cpu, at_most_times(1.05, 1.05))];
+const MEMORY_OF_BASELINE: &[(Metric, Target)] = &[(Memory, at_most_times(1.05, 1.05))];
 
 /// All scenarios, in the order of the report.
 pub(crate) static SCENARIOS: &[Scenario] = &[
@@ -316,13 +321,15 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "through a client agent: durable PUT 100 B, 64 clients",
         Phase::ClientAgent,
         &[(Rate, times(5.0, 4.0))],
-    ),
+    )
+    .against_baseline(CLUSTER_CPU_OF_BASELINE),
     scenario(
         "agent-get-64",
         "through a client agent: GET, 64 clients, 10,000 keys",
         Phase::ClientAgent,
         &[(Rate, times(5.0, 4.0))],
-    ),
+    )
+    .against_baseline(CLUSTER_CPU_OF_BASELINE),
     scenario(
         "agent-handoff-100",
         "through a client agent: lock handoff, 100 contenders",
@@ -398,7 +405,8 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         Phase::Million,
         &[(Memory, fraction(6.0, 4.0))],
     )
-    .against(BOTH),
+    .against(BOTH)
+    .against_baseline(MEMORY_OF_BASELINE),
     scenario(
         "million-get",
         "GET, 64 clients, 1 million keys",
@@ -638,14 +646,16 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         Phase::Cluster,
         &[(Rate, times(7.0, 5.5)), (Cpu, fraction(7.0, NO_FLOOR))],
     )
-    .against(BOTH),
+    .against(BOTH)
+    .against_baseline(CLUSTER_CPU_OF_BASELINE),
     scenario(
         "cluster-put-followers",
         "three servers: durable PUT through the followers, 64 clients",
         Phase::Cluster,
         &[(Rate, times(6.0, 4.5))],
     )
-    .against(BOTH),
+    .against(BOTH)
+    .against_baseline(CLUSTER_CPU_OF_BASELINE),
     scenario(
         "cluster-put-1",
         "three servers: durable PUT through the leader, 1 client",
@@ -659,7 +669,8 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         Phase::Cluster,
         &[(Rate, times(5.0, 3.0))],
     )
-    .against(BOTH),
+    .against(BOTH)
+    .against_baseline(CLUSTER_CPU_OF_BASELINE),
     scenario(
         "cluster-get-stale",
         "three servers: GET ?stale on a follower, 64 clients",
@@ -716,6 +727,20 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "failover: leader paused, fastest settings",
         Phase::Failover,
         &[(P50, at_most(1.0, 1.5))],
+    )
+    .against(BOTH),
+    scenario(
+        "faults-leader",
+        "64 writers at followers and client agents, through 20 kills and 20 pauses of the leader",
+        Phase::SingleFaults,
+        &[(Failed, at_most(0.0, 0.0))],
+    )
+    .against(BOTH),
+    scenario(
+        "faults-disk",
+        "64 writers at the other servers and at client agents, while one disk stalls for 25 s",
+        Phase::SingleFaults,
+        &[(Worst, at_most(1.0, 1.0)), (Failed, at_most(0.0, 0.0))],
     )
     .against(BOTH),
     scenario(

@@ -195,6 +195,10 @@ impl Server {
         self.ports
     }
 
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.get().pid()
+    }
+
     /// Runs a CLI command of this server's binary against this server.
     pub(crate) fn command(&self, arguments: &[&str]) -> Result<()> {
         let output = Command::new(&self.binary.path)
@@ -346,7 +350,7 @@ impl Server {
     }
 
     fn proc_file(&self, name: &str) -> PathBuf {
-        PathBuf::from(format!("/proc/{}/{name}", self.child.get().pid()))
+        PathBuf::from(format!("/proc/{}/{name}", self.pid()))
     }
 }
 
