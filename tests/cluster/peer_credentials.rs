@@ -155,10 +155,10 @@ fn compromised_agent_cannot_change_other_nodes_or_keys() -> Result<()> {
                 ..agent.own_node()
             };
             for node in [other_name, other_id] {
-                agent.propose_as_agent(Command::Register(Register {
+                agent.propose_as_agent(Command::Register(Box::new(Register {
                     node: Some(node.clone()),
                     ..Register::default()
-                }))?;
+                })))?;
                 agent.propose_as_agent(Command::Deregister(Deregister {
                     node: node.node.clone(),
                     ..Deregister::default()
@@ -210,7 +210,7 @@ fn agent_cannot_sync_a_reserved_check_id_with_the_token_of_a_service() -> Result
                 checks: vec![check],
                 ..Register::default()
             };
-            agent.propose_with_token(&token, Command::Register(register))?;
+            agent.propose_with_token(&token, Command::Register(Box::new(register)))?;
 
             let checks = request_with_token(
                 server,

@@ -161,10 +161,10 @@ fn oversized_node_is_refused_with_any_token() -> Result<()> {
             };
             agent.propose_with_token(
                 token,
-                Command::Register(Register {
+                Command::Register(Box::new(Register {
                     node: Some(node),
                     ..Register::default()
-                }),
+                })),
             )?;
 
             ensure!(

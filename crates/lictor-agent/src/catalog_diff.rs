@@ -237,12 +237,12 @@ pub(crate) fn self_registration(self_entries: &SelfEntries, state: &State) -> Ve
     let mut commands = Vec::new();
     if node_differs || first.is_some() || !checks.is_empty() {
         let node = Some(self_entries.node.clone());
-        commands.push(Command::Register(Register {
+        commands.push(Command::Register(Box::new(Register {
             node,
             service: first,
             checks,
             skip_node_update: !node_differs,
-        }));
+        })));
     }
     commands.extend(services.map(|service| register(&self_entries.node, Some(service), Vec::new())));
     commands
@@ -268,12 +268,12 @@ fn register_in_chunks(node: &NodeRow, service: Option<&ServiceRow>, checks: Vec<
 }
 
 fn register(node: &NodeRow, service: Option<ServiceRow>, checks: Vec<CheckRow>) -> Command {
-    Command::Register(Register {
+    Command::Register(Box::new(Register {
         node: Some(node.clone()),
         service,
         checks,
         skip_node_update: true,
-    })
+    }))
 }
 
 fn deregister(node: &str, service_id: &str, check_id: &str) -> Command {

@@ -202,7 +202,7 @@ async fn stray_catalog_entries_are_removed_at_startup() {
         service: Some(stray),
         ..v1::Register::default()
     };
-    node.propose(Command::Register(register)).await.unwrap();
+    node.propose(Command::Register(Box::new(register))).await.unwrap();
 
     let _agent = agent(&node, Config::default()).await;
 

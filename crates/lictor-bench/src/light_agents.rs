@@ -115,6 +115,6 @@ async fn start_agent(name: &str, raft_id: RaftId, addresses: Vec<String>) -> Res
         checks: vec![health],
         ..Register::default()
     };
-    node.propose(Command::Register(registration)).await?;
+    node.propose(Command::Register(Box::new(registration))).await?;
     Ok(())
 }

@@ -191,11 +191,11 @@ fn missing_builtin(
     inputs: AclCheckInputs,
 ) -> Option<(&'static str, Command)> {
     let create = |row| {
-        Command::AclSet(AclSet {
+        Command::AclSet(Box::new(AclSet {
             row: Some(row),
             is_new: true,
             token_ttl_ns: 0,
-        })
+        }))
     };
     let missing_policy = POLICIES
         .into_iter()
@@ -227,10 +227,10 @@ fn missing_builtin(
     let (name, accessor) = ("Initial Management Token", inputs.accessor_id.to_vec().into());
     let token = AclTokenRow::management(accessor, management.to_owned(), name, inputs.now_ns);
     let command = match state.acl_bootstrap_index() {
-        0 => Command::AclBootstrap(AclBootstrap {
+        0 => Command::AclBootstrap(Box::new(AclBootstrap {
             token: Some(token),
             reset_index: 0,
-        }),
+        })),
         // ACLs are already bootstrapped, and the token was deleted or a different one has been configured.
         _ => create(acl_set::Row::Token(token)),
     };

@@ -9,19 +9,18 @@ pub(crate) mod repetition;
 pub(crate) mod session_ttl;
 pub(crate) mod state_quota;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use lictor_core::{Event, ProposeError};
 use lictor_proto::limits::{CLEANUP_ROW_BYTES, CLEANUP_ROWS_MAX, SESSION_TTL_MIN};
-use lictor_proto::v1::{Entry, KvLock, SessionCreate, SessionTtlMinSet};
+use lictor_proto::v1::{KvLock, SessionCreate, SessionTtlMinSet};
 use lictor_proto::{Command, SessionId, Term, WriteId};
 use lictor_raft::{Proposal, ProposalId};
 use lictor_state::{KvWriteDetails, Outcome, RefusalReason};
 use lictor_telemetry::request_trace;
 use parking_lot::Mutex;
-use prost::Message as _;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::clock::{now, unix_time_ns};
@@ -98,7 +97,7 @@ impl Proposer {
     ) -> Result<Outcome, ProposeError> {
         let (request, raft_status) = (RequestWrite::take(), &self.replica.raft_status);
         if request.is_none() && raft_status.is_serving() && raft_status.is_sole_voter() {
-            return self.propose_local(Some(command), detail, None).await;
+            return self.propose_local(Some(Cow::Owned(command)), detail, None).await;
         }
         let own_attempts = Mutex::default();
         let write = Write {
@@ -164,7 +163,7 @@ impl Proposer {
     /// forwards. Without a command, only returns the result of such an attempt.
     pub(crate) async fn propose_local(
         &self,
-        command: Option<Command>,
+        command: Option<Cow<'_, Command>>,
         detail: ResultDetail,
         attempt: Option<IdentifiedAttempt>,
     ) -> ProposalResult {
@@ -190,7 +189,8 @@ impl Proposer {
         let _work = self.reserve_work(&command).await?;
         let _reservation = self.quota.admit(&self.replica.view(), &command)?;
 
-        let data = to_entry(command, detail, attempt).encode_to_vec();
+        let data = encode_entry(&command, detail, attempt);
+        drop(command);
         if !Command::fits_in_entry(data.len()) {
             return Err(ProposeError::TooLarge(data.len()));
         }
@@ -203,13 +203,13 @@ impl Proposer {
     /// Makes the leader's checks of a command. Returns its outcome if it is certain to fail, and needs no log entry.
     async fn precheck(
         &self,
-        command: &mut Command,
+        command: &mut Cow<'_, Command>,
         detail: ResultDetail,
         is_repeat: bool,
     ) -> Result<Option<Outcome>, ProposeError> {
         self.replica
             .check_cluster_version(command.min_cluster_version())?;
-        if let Command::KvLock(lock) = &*command
+        if let Command::KvLock(lock) = &**command
             && !is_repeat
             && self.reads.can_serve_lease_read()
             && self.is_held_by_another(lock)
@@ -221,22 +221,24 @@ impl Proposer {
                 )),
             }));
         }
-        if let Command::SessionCreate(SessionCreate { session: Some(row) }) = &*command {
+        if let Command::SessionCreate(SessionCreate { session: Some(row) }) = &**command {
             self.replicate_session_ttl_min().await?;
             session_ttl::check(row, self.replica.view().session_ttl_min())?;
         }
-        if let Command::AclSet(set) = command {
+        if matches!(**command, Command::AclSet(_))
+            && let Command::AclSet(set) = command.to_mut()
+        {
             set.start_token_ttl(unix_time_ns());
         }
         self.check_disk(command)?;
         if !matches!(
-            command,
+            **command,
             Command::KvLock(_) | Command::KvLockEnqueue(_) | Command::Txn(_)
         ) {
             return Ok(None);
         }
         // A command that is rejected here stays unstamped, so that apply rejects it too.
-        self.check_lock_delays(command, detail)
+        self.check_lock_delays(command.to_mut(), detail)
             .filter(|_| !is_repeat)
             .transpose()
     }
@@ -351,13 +353,10 @@ impl Proposer {
     }
 }
 
-/// Returns the log entry for one attempt of a write.
-fn to_entry(command: Command, detail: ResultDetail, attempt: Option<IdentifiedAttempt>) -> Entry {
-    Entry {
-        write_id: attempt
-            .map(|attempt| Bytes::copy_from_slice(&attempt.id.0))
-            .unwrap_or_default(),
-        is_explained: detail == ResultDetail::Explained,
-        ..command.into_entry()
-    }
+/// Encodes the log entry for one attempt of a write.
+fn encode_entry(command: &Command, detail: ResultDetail, attempt: Option<IdentifiedAttempt>) -> Vec<u8> {
+    command.to_entry_bytes_with(
+        attempt.map(|attempt| attempt.id),
+        detail == ResultDetail::Explained,
+    )
 }

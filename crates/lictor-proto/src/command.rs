@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 
+use crate::WriteId;
 use crate::limits::ENTRY_MAX_BYTES;
 pub use crate::v1::entry::Command;
 use crate::v1::{
@@ -51,20 +52,28 @@ pub enum DecodeError {
 impl Command {
     /// Encodes this command as the payload of a log entry.
     pub fn to_entry_bytes(self) -> Vec<u8> {
-        self.into_entry().encode_to_vec()
+        self.to_entry_bytes_with(None, false)
     }
 
-    /// Wraps this command in the message of a log entry, without a write ID.
-    pub fn into_entry(self) -> Entry {
-        Entry {
+    /// Encodes this command as the payload of a log entry with the given `write_id` and `is_explained`.
+    pub fn to_entry_bytes_with(&self, write_id: Option<WriteId>, is_explained: bool) -> Vec<u8> {
+        let header = Entry {
             kind: self.kind(),
             // A build that does not know a command may skip it only if the command does not change the state.
             skippable: matches!(self, Self::ComputeStateHash(_)),
             required_version: self.min_cluster_version(),
-            command: Some(self),
-            write_id: Bytes::new(),
-            is_explained: false,
-        }
+            write_id: write_id
+                .map(|id| Bytes::copy_from_slice(&id.0))
+                .unwrap_or_default(),
+            is_explained,
+            command: None,
+        };
+        // The command has the highest field number, so appending it gives the encoding of the whole entry without a clone.
+        let mut data = Vec::with_capacity(header.encoded_len() + self.encoded_len());
+        // Cannot fail: the vector grows.
+        let _ = header.encode(&mut data);
+        self.encode(&mut data);
+        data
     }
 
     /// Decodes the payload of a log entry. Returns `None` for a command that this build does not support and
@@ -274,13 +283,13 @@ mod tests {
     #[test]
     fn known_command_with_unsupported_cluster_version_is_rejected() {
         let register = |port| {
-            Command::Register(Register {
+            Command::Register(Box::new(Register {
                 service: Some(ServiceRow {
                     port,
                     ..ServiceRow::default()
                 }),
                 ..Register::default()
-            })
+            }))
         };
         assert_eq!([80, -1].map(|port| register(port).min_cluster_version()), [0, 1]);
         let mut entry = Entry::decode(&register(80).to_entry_bytes()[..]).unwrap();

@@ -17,6 +17,9 @@ pub const X_HOLD_MS: HeaderName = HeaderName::from_static("x-lictor-hold-ms");
 /// The percent-encoded name of the client agent from which a server has the request that it forwards.
 pub const X_ORIGIN_NODE: HeaderName = HeaderName::from_static("x-lictor-origin-node");
 
+/// The methods of the API's routes.
+static METHODS: [Method; 4] = [Method::GET, Method::PUT, Method::POST, Method::DELETE];
+
 /// The headers that a [`ForwardedRequest`] keeps.
 const KEPT_HEADERS: [HeaderName; 11] = [
     header::CONTENT_TYPE,
@@ -53,8 +56,8 @@ const HOP_BY_HOP: [HeaderName; 11] = [
 /// The head of a request that can be retried.
 #[derive(Debug, Clone)]
 pub struct ForwardedRequest {
-    /// `None` for GET. Boxed to keep a blocking query small.
-    method: Option<Box<Method>>,
+    /// One of [`METHODS`]. A reference keeps a blocking query small.
+    method: &'static Method,
     target: Box<str>,
     /// Header values, each with the index of its name in [`KEPT_HEADERS`].
     headers: Box<[(u8, Box<[u8]>)]>,
@@ -82,7 +85,10 @@ impl ForwardedRequest {
             Some((index, value.as_bytes().into()))
         });
         Self {
-            method: (!is_read).then(|| Box::new(parts.method.clone())),
+            method: METHODS
+                .iter()
+                .find(|method| **method == parts.method)
+                .unwrap_or(&METHODS[0]),
             target: parts
                 .uri
                 .path_and_query()
@@ -120,11 +126,7 @@ impl ForwardedRequest {
         for (name, value) in &self.extra_headers {
             headers.insert(name, value.clone());
         }
-        build_request(
-            self.method.as_deref().cloned().unwrap_or_default(),
-            target,
-            headers,
-        )
+        build_request(self.method.clone(), target, headers)
     }
 }
 

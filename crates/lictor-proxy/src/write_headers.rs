@@ -1,6 +1,8 @@
 //! The headers with which a forwarded write carries its identity, and with which the server tells how the attempt has
 //! ended. No API client can set or see them.
 
+use std::fmt::Write as _;
+
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use lictor_node::{AttemptEnd, WriteIdentity};
 use lictor_proto::LogIndex;
@@ -10,16 +12,24 @@ pub(crate) const X_WRITE: HeaderName = HeaderName::from_static("x-lictor-write")
 /// How the attempt has ended. A response without this header is a refusal, whichever layer of the server has sent it.
 const X_ATTEMPT: HeaderName = HeaderName::from_static("x-lictor-attempt");
 
+/// The length of the longest [`X_WRITE`].
+const IDENTITY_MAX_BYTES: usize = 85;
+
 pub(crate) fn encode_identity(identity: &WriteIdentity) -> Option<HeaderValue> {
     let mut nonce = [0; 32];
     hex::encode_to_slice(identity.nonce, &mut nonce).ok()?;
     let nonce = std::str::from_utf8(&nonce).ok()?;
-    format!(
+    let mut text = String::with_capacity(IDENTITY_MAX_BYTES);
+    write!(
+        text,
         "{nonce}.{}.{}.{}",
         identity.since.0, identity.sent_at.0, identity.attempt
     )
-    .try_into()
-    .ok()
+    .ok()?;
+    let mut value = HeaderValue::try_from(text).ok()?;
+    // HTTP/2 then keeps the value out of its compression table, where it would only evict other headers.
+    value.set_sensitive(true);
+    Some(value)
 }
 
 /// Returns the identity of a forwarded request: `Some(None)` if it has none, and `None` if it is malformed.

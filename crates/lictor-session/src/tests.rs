@@ -338,13 +338,13 @@ fn timers_of_a_loaded_state_run_in_full() {
         ..v1::SessionRow::default()
     });
     let commands = [
-        Command::Register(v1::Register {
+        Command::Register(Box::new(v1::Register {
             node: Some(v1::NodeRow {
                 node: "n".to_owned(),
                 ..v1::NodeRow::default()
             }),
             ..v1::Register::default()
-        }),
+        })),
         Command::SessionCreate(v1::SessionCreate { session }),
         Command::KvLock(v1::KvLock {
             key: key.clone(),

@@ -651,7 +651,7 @@ impl Process {
     /// must not reach the Raft log until all servers are upgraded.
     pub(crate) fn register_negative_port(&mut self) {
         let node = self.sim_node.node().clone();
-        let register = Command::Register(Register {
+        let register = Command::Register(Box::new(Register {
             node: Some(NodeRow {
                 node: "web".to_owned(),
                 address: "10.0.0.1".to_owned(),
@@ -665,7 +665,7 @@ impl Process {
                 ..ServiceRow::default()
             }),
             ..Register::default()
-        });
+        }));
         self.tasks.add(Box::pin(async move {
             // Ignore the result: the leader rejects this proposal until all servers run a build that can
             // decode it.
@@ -689,7 +689,7 @@ impl Process {
                 let entry = match kind {
                     SimMember::PROPOSE_ONCE => ProposeRequest::decode(body.clone())
                         .ok()
-                        .and_then(|request| request.entry),
+                        .and_then(|request| Entry::decode(request.entry).ok()),
                     _ => Entry::decode(body.clone()).ok(),
                 };
                 let is_txn = entry.is_some_and(|entry| matches!(entry.command, Some(Command::Txn(_))));

@@ -140,7 +140,7 @@ mod tests {
             one_of(&["passing", "warning", "critical"]),
         );
         let register = (node, name(), name(), tags, check).prop_map(|(node, id, service, tags, check)| {
-            Command::Register(Register {
+            Command::Register(Box::new(Register {
                 service: Some(ServiceRow {
                     node: node.node.clone(),
                     id,
@@ -156,7 +156,7 @@ mod tests {
                 }],
                 node: Some(node),
                 skip_node_update: false,
-            })
+            }))
         });
         let deregister = name().prop_map(|node| {
             Command::Deregister(Deregister {

@@ -156,7 +156,7 @@ impl State {
                     .sum()
             }
             Command::PreparedQuerySet(set) => self.queries.growth(set.query.as_ref()),
-            Command::AclSet(v1::AclSet { row: Some(row), .. }) => self.acl_growth(row),
+            Command::AclSet(set) => set.row.iter().map(|row| self.acl_growth(row)).sum(),
             Command::Adopt(adopt) => adopt
                 .sessions
                 .iter()
@@ -167,7 +167,6 @@ impl State {
             // rule.
             Command::KvSetTtl(_)
             | Command::KvLockEnqueue(_)
-            | Command::AclSet(_)
             | Command::KvDelete(_)
             | Command::KvDeleteTree(_)
             | Command::KvExpire(_)

@@ -46,7 +46,7 @@ static SERVER: LazyLock<(Runtime, Handler)> = LazyLock::new(|| {
 });
 
 fn register(service: &str, address: &str) -> Command {
-    Command::Register(Register {
+    Command::Register(Box::new(Register {
         node: Some(NodeRow {
             node: "a".to_owned(),
             address: "10.0.0.1".to_owned(),
@@ -61,7 +61,7 @@ fn register(service: &str, address: &str) -> Command {
             ..ServiceRow::default()
         }),
         ..Register::default()
-    })
+    }))
 }
 
 libfuzzer_sys::fuzz_target!(|packet: &[u8]| {

@@ -37,11 +37,11 @@ impl Leader {
 
     fn create(&mut self, row: acl_set::Row) {
         let row = Some(row);
-        self.apply(&Command::AclSet(AclSet {
+        self.apply(&Command::AclSet(Box::new(AclSet {
             row,
             is_new: true,
             token_ttl_ns: 0,
-        }));
+        })));
     }
 
     /// Advances the time, runs all checks that are due, and returns the number of commands proposed.

@@ -379,7 +379,7 @@ mod tests {
             }),
             ..Register::default()
         };
-        apply(state, &Command::Register(registration));
+        apply(state, &Command::Register(Box::new(registration)));
     }
 
     fn is_tracked(leader: &mut AgentHeartbeats, state: &State, node: usize, now: u64) -> bool {

@@ -44,10 +44,10 @@ fn state(sessions: u128) -> State {
         node: "n".to_owned(),
         ..NodeRow::default()
     });
-    let register = Command::Register(Register {
+    let register = Command::Register(Box::new(Register {
         node,
         ..Register::default()
-    });
+    }));
     let sessions = (0..sessions).map(|id| {
         let id = id.to_be_bytes().to_vec().into();
         let session = Some(SessionRow {

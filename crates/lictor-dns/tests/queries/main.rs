@@ -92,7 +92,7 @@ impl Fixture {
             status: status.to_owned(),
             ..CheckRow::default()
         });
-        self.propose(Command::Register(Register {
+        self.propose(Command::Register(Box::new(Register {
             service: service.map(|service| ServiceRow {
                 node: node.node.clone(),
                 ..service
@@ -100,7 +100,7 @@ impl Fixture {
             node: Some(node),
             checks: Vec::from_iter(check),
             ..Register::default()
-        }))
+        })))
         .await;
     }
 

@@ -91,11 +91,11 @@ async fn set(ctx: &RequestContext, permit: &Permit, row: acl_set::Row, is_new: b
     propose(
         ctx,
         permit,
-        Command::AclSet(AclSet {
+        Command::AclSet(Box::new(AclSet {
             row: Some(row),
             is_new,
             token_ttl_ns: 0,
-        }),
+        })),
     )
     .await
     .map(drop)

@@ -307,7 +307,7 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
     let Some(permit) = permit else {
         return Ok(Reply::bool(true));
     };
-    apply(&ctx, &permit, Command::Register(register)).await
+    apply(&ctx, &permit, Command::Register(Box::new(register))).await
 }
 
 /// Authorizes a catalog registration. `node:write` is required only if the registration changes the node.

@@ -163,7 +163,7 @@ mod tests {
             service("web-native", "web", "", r#"{"Native":true}"#),
         ];
         for (service, at) in services.into_iter().zip(1..) {
-            let command = Command::Register(v1::Register {
+            let command = Command::Register(Box::new(v1::Register {
                 node: Some(v1::NodeRow {
                     node: "n".into(),
                     address: "192.0.2.1".into(),
@@ -171,7 +171,7 @@ mod tests {
                 }),
                 service: Some(service),
                 ..v1::Register::default()
-            });
+            }));
             state.apply(LogIndex(at), Term(1), &command, &mut Effects::default());
         }
 

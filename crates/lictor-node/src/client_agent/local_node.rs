@@ -36,12 +36,12 @@ pub(super) fn state_from_rows(rows: NodeRows, applied: LogIndex) -> State {
         ..NodeRow::default()
     };
     let mut register = |node, service, checks| {
-        let register = Command::Register(Register {
+        let register = Command::Register(Box::new(Register {
             node: Some(node),
             service,
             checks,
             skip_node_update: true,
-        });
+        }));
         state.apply(applied, Term(0), &register, &mut Effects::default());
     };
     register(node, None, Vec::new());

@@ -120,12 +120,16 @@ impl<'a> AgentId<'a> {
     /// Returns the command to propose for the agent, or `None` if `command` affects another node or exceeds a limit.
     pub(super) fn restrict(&self, mut command: Command, ownership: Ownership) -> Option<Command> {
         let is_allowed = match &mut command {
-            Command::Register(Register {
-                node: Some(node),
-                service,
-                checks,
-                skip_node_update,
-            }) => {
+            Command::Register(register) => {
+                let Register {
+                    node: Some(node),
+                    service,
+                    checks,
+                    skip_node_update,
+                } = &mut **register
+                else {
+                    return None;
+                };
                 // Until the agent owns the node, each registration also claims it. The state machine then
                 // rejects the whole command if another agent was faster.
                 *skip_node_update &= ownership == Ownership::Owner;
@@ -257,7 +261,7 @@ mod tests {
             ("web-2", OWN_ID, true, alive, Err(Conflict::NodeId)),
             ("web-2", OWN_ID, false, None, Err(Conflict::NodeId)),
         ] {
-            let command = Command::Register(registration(node, id, is_client, health));
+            let command = Command::Register(Box::new(registration(node, id, is_client, health)));
             let mut state = State::default();
             state.apply(LogIndex(1), Term(1), &command, &mut Effects::default());
 
@@ -290,7 +294,7 @@ mod tests {
         let own = || registration("web-1", OWN_ID, true, Some("passing"));
         let is_allowed = |register| {
             agent()
-                .restrict(Command::Register(register), Ownership::Owner)
+                .restrict(Command::Register(Box::new(register)), Ownership::Owner)
                 .is_some()
         };
 
@@ -320,15 +324,15 @@ mod tests {
             ..own()
         };
 
-        for command in [Command::Register(own()), remove("web-1")] {
+        for command in [Command::Register(Box::new(own())), remove("web-1")] {
             assert_eq!(agent().restrict(command.clone(), Ownership::Owner), Some(command));
         }
         for command in [
-            Command::Register(registration("web-2", OWN_ID, true, None)),
-            Command::Register(registration("web-1", OTHER_ID, true, None)),
-            Command::Register(registration("web-1", OWN_ID, false, None)),
-            Command::Register(foreign_check),
-            Command::Register(Register::default()),
+            Command::Register(Box::new(registration("web-2", OWN_ID, true, None))),
+            Command::Register(Box::new(registration("web-1", OTHER_ID, true, None))),
+            Command::Register(Box::new(registration("web-1", OWN_ID, false, None))),
+            Command::Register(Box::new(foreign_check)),
+            Command::Register(Box::default()),
             remove("web-2"),
             remove(""),
             Command::KvDelete(KvDelete::default()),
@@ -336,7 +340,7 @@ mod tests {
             assert_eq!(agent().restrict(command, Ownership::Owner), None);
         }
         assert_eq!(agent().restrict(remove("web-1"), Ownership::Claimable), None);
-        let claim = agent().restrict(Command::Register(own()), Ownership::Claimable);
+        let claim = agent().restrict(Command::Register(Box::new(own())), Ownership::Claimable);
         assert!(matches!(claim, Some(Command::Register(register)) if !register.skip_node_update));
     }
 }

@@ -529,12 +529,13 @@ impl AgentService {
             .ok_or(ProposeError::Overloaded)?;
         let authorized = self.registry.authorize(token, &command);
         authorized.map_err(|denied| ProposeError::Refused(denied.0))?;
-        if let Command::Register(Register {
-            node: Some(node),
-            service,
-            checks,
-            ..
-        }) = &mut command
+        if let Command::Register(register) = &mut command
+            && let Register {
+                node: Some(node),
+                service,
+                checks,
+                ..
+            } = &mut **register
             && let Err(denied) = authorize_node(token, &node.node)
         {
             let view = self.replica.view();

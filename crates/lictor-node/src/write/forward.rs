@@ -3,6 +3,7 @@
 //! The response carries the leader's applied index, and the follower waits until it has applied that index too, unless it
 //! lags. The follower's clients therefore see their own writes in stale reads too.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,7 +22,7 @@ use crate::transport::{leader_reply, rpc_kind};
 use crate::write::deduplication::IdentifiedAttempt;
 use crate::write::pending_proposals::ResultDetail;
 use crate::write::repetition::Write;
-use crate::write::{Proposer, to_entry};
+use crate::write::{Proposer, encode_entry};
 
 /// Maximum size of the transaction results that the leader returns to a follower. It is below the size limit
 /// of an RPC response.
@@ -85,7 +86,7 @@ impl Proposer {
             since,
             is_repeat,
         } = request;
-        let entry = entry.unwrap_or_default();
+        let entry = Entry::decode(entry).unwrap_or_default();
         let Some(id) = WriteId::from_slice(&entry.write_id) else {
             return malformed();
         };
@@ -131,7 +132,7 @@ impl Proposer {
                 .await;
         }
         let (result, trace) =
-            request_trace::with_new_trace(self.propose_local(command, detail, attempt)).await;
+            request_trace::with_new_trace(self.propose_local(command.map(Cow::Owned), detail, attempt)).await;
         self.encode_write_reply(result, trace.index).await
     }
 
@@ -186,26 +187,27 @@ fn encode_request(
     attempt: Option<IdentifiedAttempt>,
 ) -> Result<(u16, RetryPolicy, Bytes), ProposeError> {
     let entry = match (command, attempt) {
-        (Some(command), None) => command.clone().into_entry(),
-        (Some(command), Some(_)) => to_entry(command.clone(), detail, attempt),
+        (Some(command), None) => command.to_entry_bytes_with(None, false),
+        (Some(command), Some(_)) => encode_entry(command, detail, attempt),
         (None, Some(attempt)) => Entry {
             write_id: Bytes::copy_from_slice(&attempt.id.0),
             ..Entry::default()
-        },
+        }
+        .encode_to_vec(),
         (None, None) => return Err(ProposeError::OutcomeUnknown),
     };
-    if !Command::fits_in_entry(entry.encoded_len()) {
-        return Err(ProposeError::TooLarge(entry.encoded_len()));
+    if !Command::fits_in_entry(entry.len()) {
+        return Err(ProposeError::TooLarge(entry.len()));
     }
     let Some(IdentifiedAttempt { since, is_repeat, .. }) = attempt else {
         let kind = match detail {
             ResultDetail::Plain => rpc_kind::PROPOSE,
             ResultDetail::Explained => rpc_kind::PROPOSE_EXPLAINED,
         };
-        return Ok((kind, RetryPolicy::AtMostOnce, entry.encode_to_vec().into()));
+        return Ok((kind, RetryPolicy::AtMostOnce, entry.into()));
     };
     let request = ProposeRequest {
-        entry: Some(entry),
+        entry: entry.into(),
         since: since.0,
         is_repeat,
     };

@@ -3,6 +3,7 @@
 //! The same loop serves a follower that has lost the leader's response, and a leader that was deposed before its entry was
 //! committed. Below cluster version 2, a write has no identity, and is retried only if it certainly had no effect.
 
+use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
 use lictor_core::{Attempt, AttemptEnd, ProposeError, Verdict, WriteAttempts};
@@ -98,7 +99,7 @@ impl Proposer {
         };
         match leader {
             None => {
-                self.propose_local(command.cloned(), write.detail, identified)
+                self.propose_local(command.map(Cow::Borrowed), write.detail, identified)
                     .await
             }
             Some(leader) => self.forward(leader, write, command, identified, deadline).await,

@@ -227,10 +227,10 @@ fn register() -> Command {
         address: "127.0.0.1".to_owned(),
         ..NodeRow::default()
     };
-    Command::Register(Register {
+    Command::Register(Box::new(Register {
         node: Some(node),
         ..Register::default()
-    })
+    }))
 }
 
 fn session(id: u8) -> Command {

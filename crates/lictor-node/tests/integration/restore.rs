@@ -143,7 +143,10 @@ async fn snapshot_requiring_newer_cluster_version_is_rejected() {
         }),
         ..Register::default()
     };
-    source.propose(Command::Register(register)).await.unwrap();
+    source
+        .propose(Command::Register(Box::new(register)))
+        .await
+        .unwrap();
     let with_negative_port = save_snapshot(&source);
     stop(source).await;
     let node = start_at(0, dir.path(), &SimDisk::default(), MemCheckpoint::default());
@@ -204,13 +207,13 @@ async fn invalid_snapshot_changes_nothing_and_leaves_no_files() {
 async fn restore_rearms_session_ttls_and_lock_delays() {
     let dir = tempfile::tempdir().unwrap();
     let node = node(dir.path());
-    node.propose(Command::Register(Register {
+    node.propose(Command::Register(Box::new(Register {
         node: Some(NodeRow {
             node: "n".to_owned(),
             ..NodeRow::default()
         }),
         ..Register::default()
-    }))
+    })))
     .await
     .unwrap();
     let id = SessionId::parse(SESSION).unwrap();

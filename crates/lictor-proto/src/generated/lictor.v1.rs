@@ -49,7 +49,7 @@ pub mod entry {
         #[prost(message, tag = "25")]
         LockDelayExpire(super::LockDelayExpire),
         #[prost(message, tag = "26")]
-        Register(super::Register),
+        Register(::prost::alloc::boxed::Box<super::Register>),
         #[prost(message, tag = "27")]
         Deregister(super::Deregister),
         #[prost(message, tag = "28")]
@@ -79,11 +79,11 @@ pub mod entry {
         #[prost(message, tag = "46")]
         SessionTtlMinSet(super::SessionTtlMinSet),
         #[prost(message, tag = "80")]
-        AclSet(super::AclSet),
+        AclSet(::prost::alloc::boxed::Box<super::AclSet>),
         #[prost(message, tag = "81")]
         AclDelete(super::AclDelete),
         #[prost(message, tag = "82")]
-        AclBootstrap(super::AclBootstrap),
+        AclBootstrap(::prost::alloc::boxed::Box<super::AclBootstrap>),
         #[prost(message, tag = "90")]
         Adopt(super::Adopt),
         #[prost(message, tag = "95")]
@@ -1709,11 +1709,11 @@ pub struct ServerHealthReport {
     pub promotion_blocker: i32,
 }
 /// A command for the leader that its sender may repeat.
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeRequest {
-    /// An entry with a write ID. Without a command, the request only asks for the remembered outcome.
-    #[prost(message, optional, tag = "1")]
-    pub entry: ::core::option::Option<Entry>,
+    /// An encoded `Entry` with a write ID. Without a command, the request only asks for the remembered outcome.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub entry: ::prost::bytes::Bytes,
     /// A log index that was committed before the first attempt was sent. No attempt can have an entry up to it.
     #[prost(uint64, tag = "2")]
     pub since: u64,

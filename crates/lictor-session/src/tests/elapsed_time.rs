@@ -155,10 +155,10 @@ fn state_with_timers() -> State {
         ..v1::NodeRow::default()
     });
     replica.apply(
-        Command::Register(v1::Register {
+        Command::Register(Box::new(v1::Register {
             node,
             ..v1::Register::default()
-        }),
+        })),
         0,
     );
     for number in [1, 2] {

@@ -172,10 +172,10 @@ pub(super) fn register() -> Request {
         address: "127.0.0.1".to_owned(),
         ..NodeRow::default()
     };
-    write(Command::Register(Register {
+    write(Command::Register(Box::new(Register {
         node: Some(node),
         ..Register::default()
-    }))
+    })))
 }
 
 fn create(context: &mut ClientContext<'_>) -> (PendingLockRequest, Request) {

@@ -144,7 +144,10 @@ impl RegisterClient {
                     is_new: !is_known,
                     token_ttl_ns: 0,
                 };
-                (Action::Write(new), Request::Write(Box::new(Command::AclSet(set))))
+                (
+                    Action::Write(new),
+                    Request::Write(Box::new(Command::AclSet(Box::new(set)))),
+                )
             }
             _ => {
                 let row = Some(acl_delete::Row::Policy(Bytes::from_static(POLICY)));

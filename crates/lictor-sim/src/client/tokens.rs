@@ -21,9 +21,9 @@ pub(super) fn next_request(context: &mut ClientContext<'_>) -> Option<Request> {
         expires_ns: (context.now_ms + context.random.below(TTL_MAX_MS)) * 1_000_000,
         ..AclTokenRow::default()
     }));
-    Some(Request::Write(Box::new(Command::AclSet(AclSet {
+    Some(Request::Write(Box::new(Command::AclSet(Box::new(AclSet {
         row,
         is_new: true,
         token_ttl_ns: 0,
-    }))))
+    })))))
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use lictor_proto::Command;
 use lictor_proto::builtin_acl::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID};
-use lictor_proto::v1::{AclBootstrap, AclDelete, AclSet, acl_delete, acl_set};
+use lictor_proto::v1::{AclDelete, AclTokenRow, acl_delete, acl_set};
 use lictor_state::State;
 
 use super::{CheckResult, ensure};
@@ -31,26 +31,17 @@ impl AclChecker {
     /// Checks a command that is first applied at `now_ns`.
     pub(crate) fn on_command(&mut self, command: &Command, now_ns: u64) -> CheckResult {
         match command {
-            Command::AclSet(AclSet {
-                row: Some(acl_set::Row::Policy(policy)),
-                ..
-            }) if BUILTIN_POLICY_IDS.iter().any(|id| policy.id == id[..]) => {
-                self.on_builtin_created(&policy.name)
-            }
-            Command::AclSet(AclSet {
-                row: Some(acl_set::Row::Token(token)),
-                ..
-            })
-            | Command::AclBootstrap(AclBootstrap {
-                token: Some(token), ..
-            }) => {
-                if BUILTIN_TOKEN_SECRETS.contains(&token.secret.as_str()) {
-                    return self.on_builtin_created(&token.secret);
+            Command::AclSet(set) => match &set.row {
+                Some(acl_set::Row::Policy(policy))
+                    if BUILTIN_POLICY_IDS.iter().any(|id| policy.id == id[..]) =>
+                {
+                    self.on_builtin_created(&policy.name)
                 }
-                if token.expires_ns != 0 {
-                    self.expiries.insert(token.accessor.clone(), token.expires_ns);
-                }
-                Ok(())
+                Some(acl_set::Row::Token(token)) => self.on_token(token),
+                _ => Ok(()),
+            },
+            Command::AclBootstrap(bootstrap) => {
+                bootstrap.token.iter().try_for_each(|token| self.on_token(token))
             }
             Command::AclDelete(AclDelete {
                 row: Some(acl_delete::Row::Token(accessor)),
@@ -64,6 +55,16 @@ impl AclChecker {
             }
             _ => Ok(()),
         }
+    }
+
+    fn on_token(&mut self, token: &AclTokenRow) -> CheckResult {
+        if BUILTIN_TOKEN_SECRETS.contains(&token.secret.as_str()) {
+            return self.on_builtin_created(&token.secret);
+        }
+        if token.expires_ns != 0 {
+            self.expiries.insert(token.accessor.clone(), token.expires_ns);
+        }
+        Ok(())
     }
 
     fn on_builtin_created(&mut self, name: &str) -> CheckResult {
@@ -92,7 +93,7 @@ impl AclChecker {
 
 #[cfg(test)]
 mod tests {
-    use lictor_proto::v1::{AclPolicyRow, AclTokenRow};
+    use lictor_proto::v1::{AclPolicyRow, AclSet};
     use lictor_proto::{LogIndex, Term};
     use lictor_state::Effects;
 
@@ -100,11 +101,11 @@ mod tests {
 
     fn create(row: acl_set::Row) -> Command {
         let row = Some(row);
-        Command::AclSet(AclSet {
+        Command::AclSet(Box::new(AclSet {
             row,
             is_new: true,
             token_ttl_ns: 0,
-        })
+        }))
     }
 
     fn token(id: u8, secret: &str, expires_ns: u64) -> Command {

@@ -86,14 +86,14 @@ impl World {
         ttl_ms: u64,
     ) -> Result<SessionId, InvariantViolation> {
         let id = SessionId(u128::from(self.random.next_u64()).to_be_bytes());
-        let register = Command::Register(Register {
+        let register = Command::Register(Box::new(Register {
             node: Some(NodeRow {
                 node: node_name.to_owned(),
                 address: "127.0.0.1".to_owned(),
                 ..NodeRow::default()
             }),
             ..Register::default()
-        });
+        }));
         let session = Some(SessionRow {
             id: id.0.to_vec().into(),
             node: node_name.to_owned(),

@@ -229,7 +229,7 @@ impl World {
 
 /// Returns the command with which a server registers itself.
 fn registration(name: &str) -> Command {
-    Command::Register(Register {
+    Command::Register(Box::new(Register {
         node: Some(NodeRow {
             node: name.to_owned(),
             address: "127.0.0.1".to_owned(),
@@ -242,5 +242,5 @@ fn registration(name: &str) -> Command {
             ..CheckRow::default()
         }],
         ..Register::default()
-    })
+    }))
 }

@@ -19,7 +19,12 @@ fn state(keys: u64) -> State {
         node: Some(node),
         ..Register::default()
     };
-    state.apply(LogIndex(1), Term(1), &Command::Register(register), &mut out);
+    state.apply(
+        LogIndex(1),
+        Term(1),
+        &Command::Register(Box::new(register)),
+        &mut out,
+    );
     for index in 2..keys + 2 {
         let set = KvSet {
             key: format!("some/key/{index:08}").into(),

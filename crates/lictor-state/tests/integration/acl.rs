@@ -19,11 +19,11 @@ fn apply(state: &mut State, command: &Command) -> Result<bool, String> {
 fn set(state: &mut State, row: acl_set::Row, is_new: bool) -> Result<bool, String> {
     apply(
         state,
-        &Command::AclSet(AclSet {
+        &Command::AclSet(Box::new(AclSet {
             row: Some(row),
             is_new,
             token_ttl_ns: 0,
-        }),
+        })),
     )
 }
 
@@ -81,7 +81,7 @@ fn second_bootstrap_requires_the_reset_index() {
     let mut state = State::default();
     let bootstrap = |id, reset_index| {
         let token = Some(token(id, &id.to_string(), &[]));
-        Command::AclBootstrap(AclBootstrap { token, reset_index })
+        Command::AclBootstrap(Box::new(AclBootstrap { token, reset_index }))
     };
 
     assert_eq!(apply(&mut state, &bootstrap(1, 0)), Ok(true));

@@ -131,12 +131,12 @@ fn skip_node_update_preserves_an_existing_node() {
         ..v1::NodeRow::default()
     };
     let (node, service) = (Some(row), Some(service("n", "s", "web")));
-    harness.apply_ok(&lictor_proto::Command::Register(v1::Register {
+    harness.apply_ok(&lictor_proto::Command::Register(Box::new(v1::Register {
         node,
         service,
         checks: vec![],
         skip_node_update: true,
-    }));
+    })));
 
     assert_eq!(harness.state.node("n").unwrap().address, "192.0.2.1");
     assert_eq!(harness.state.services_of_node("N").count(), 1);
@@ -276,12 +276,12 @@ fn registering_a_known_id_under_a_new_name_renames_the_node() {
             ..v1::NodeRow::default()
         };
         let node = Some(row);
-        lictor_proto::Command::Register(v1::Register {
+        lictor_proto::Command::Register(Box::new(v1::Register {
             node,
             service: None,
             checks: vec![],
             skip_node_update: false,
-        })
+        }))
     };
     harness.apply_ok(&register(
         "old",

@@ -304,12 +304,12 @@ pub(crate) fn register(node: &str, service: Option<v1::ServiceRow>, checks: Vec<
         address,
         ..v1::NodeRow::default()
     };
-    Command::Register(v1::Register {
+    Command::Register(Box::new(v1::Register {
         node: Some(node),
         service,
         checks,
         skip_node_update: false,
-    })
+    }))
 }
 
 pub(crate) fn deregister(node: &str, service: &str, check: &str) -> Command {

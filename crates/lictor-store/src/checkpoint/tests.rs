@@ -101,10 +101,10 @@ fn register(node: &str) -> Command {
         address: "127.0.0.1".to_owned(),
         ..NodeRow::default()
     };
-    Command::Register(Register {
+    Command::Register(Box::new(Register {
         node: Some(node),
         ..Register::default()
-    })
+    }))
 }
 
 fn session(node: &str, id: u8) -> Command {

@@ -223,11 +223,11 @@ fn fixture_after(commands: impl IntoIterator<Item = Command>) -> SnapshotContent
 }
 
 fn create_acl_object(row: acl_set::Row) -> Command {
-    Command::AclSet(AclSet {
+    Command::AclSet(Box::new(AclSet {
         row: Some(row),
         is_new: true,
         token_ttl_ns: 0,
-    })
+    }))
 }
 
 fn binding_rule(id: u8, bind_type: &str, bind_name: &str) -> Command {
@@ -328,14 +328,14 @@ fn export_drops_check_definition_fields_that_consul_would_reject() {
         definition_json: definition.to_owned(),
         ..CheckRow::default()
     };
-    let register = Command::Register(Register {
+    let register = Command::Register(Box::new(Register {
         node: Some(node),
         checks: vec![
             check("good", definition),
             check("odd", r#"{"HTTP":5,"Else":"x"}"#),
         ],
         ..Register::default()
-    });
+    }));
 
     let state = export_and_import(fixture_after([register])).state;
 
@@ -385,7 +385,10 @@ fn import_omits_empty_deprecated_checks_of_a_session() {
     let create = SessionCreate {
         session: Some(session),
     };
-    let commands = [Command::Register(register), Command::SessionCreate(create)];
+    let commands = [
+        Command::Register(Box::new(register)),
+        Command::SessionCreate(create),
+    ];
 
     let state = export_and_import(fixture_after(commands)).state;
 

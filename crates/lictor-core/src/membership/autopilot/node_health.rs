@@ -183,10 +183,10 @@ fn set_health(node: &NodeRow, check: &CheckRow, status: &str, output: &str) -> C
         output: output.to_owned(),
         ..check.clone()
     };
-    Command::Register(Register {
+    Command::Register(Box::new(Register {
         node: Some(node.clone()),
         checks: vec![check],
         skip_node_update: true,
         ..Register::default()
-    })
+    }))
 }

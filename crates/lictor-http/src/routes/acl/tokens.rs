@@ -290,14 +290,14 @@ pub(super) async fn store_token(
     write: TokenWrite,
 ) -> Result<Reply, ApiError> {
     let id = row.accessor.clone();
-    let command = Command::AclSet(AclSet {
+    let command = Command::AclSet(Box::new(AclSet {
         is_new: write != TokenWrite::Update,
         token_ttl_ns: match write {
             TokenWrite::CreateWithTtl => row.expires_ns.saturating_sub(row.created_ns),
             _ => 0,
         },
         row: Some(acl_set::Row::Token(row)),
-    });
+    }));
     propose(ctx, permit, command).await?;
     let view = ctx.api.node.view();
     let written = view.acl_token(&id);
@@ -564,7 +564,12 @@ pub(crate) async fn bootstrap(mut ctx: RequestContext) -> Result<Reply, ApiError
     if command.reset_index != last && !lictor_node::RequestWrite::is_repeat() {
         return Err(not_allowed());
     }
-    let result = propose(&ctx, &Permit::for_acl_bootstrap(), Command::AclBootstrap(command)).await;
+    let result = propose(
+        &ctx,
+        &Permit::for_acl_bootstrap(),
+        Command::AclBootstrap(Box::new(command)),
+    )
+    .await;
     result.map_err(|error| {
         if last == 0 || error.is_unavailable() {
             error
