@@ -2413,7 +2413,7 @@ components:
         TTL:
           description: |
             A duration from `10s` (`session_ttl_min`) to `24h`. As in Consul, the session expires two TTLs after its last
-            renewal, and a new leader restarts every TTL. An empty or zero TTL never expires.
+            renewal, and a restart of the leader restarts every TTL. An empty or zero TTL never expires.
           anyOf:
             - $ref: "#/components/schemas/Duration"
             - const: ""
