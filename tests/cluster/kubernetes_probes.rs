@@ -18,7 +18,7 @@ fn passes(server: &Server, probe: &str) -> Result<bool> {
         .context("the manifest lacks the probe")?;
     let path = rest
         .split_once("path: ")
-        .and_then(|(_, rest)| rest.split(',').next());
+        .and_then(|(_, rest)| rest.trim_start_matches('"').split(['"', ',']).next());
     let response =
         lictor_tests::Client::new(server.http_addr()).get(path.context("the probe has no path")?)?;
     Ok((200..400).contains(&response.status))
