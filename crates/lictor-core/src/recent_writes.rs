@@ -95,7 +95,7 @@ impl RecentWrites {
     pub fn admit(&mut self, id: WriteId, since: LogIndex, commit: LogIndex) -> Admission {
         if let Some(result) = self.find(id, since) {
             Admission::Applied(result)
-        } else if since < self.floor || since > commit {
+        } else if !self.covers(since) || since > commit {
             // An index above the commit index is from another history, for example from before `lictor recover`.
             Admission::Unverifiable
         } else if self.in_flight.insert(id) {
@@ -103,6 +103,11 @@ impl RecentWrites {
         } else {
             Admission::InFlight
         }
+    }
+
+    /// Returns whether the memory is complete above `since`.
+    pub fn covers(&self, since: LogIndex) -> bool {
+        since >= self.floor
     }
 
     /// Ends the claim on a write. If it was applied, [`Self::record`] must have been called.

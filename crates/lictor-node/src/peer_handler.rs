@@ -236,20 +236,18 @@ impl Handler for PeerHandler {
             {
                 empty_response()
             }
-            rpc_kind::PROPOSE => Box::pin(async move {
-                subsystems
-                    .proposer
-                    .handle_forwarded(body, ResultDetail::Plain)
-                    .await
-            }),
-            rpc_kind::PROPOSE_EXPLAINED => Box::pin(async move {
-                subsystems
-                    .proposer
-                    .handle_forwarded(body, ResultDetail::Explained)
-                    .await
+            rpc_kind::PROPOSE | rpc_kind::PROPOSE_EXPLAINED => Box::pin(async move {
+                let detail = match kind {
+                    rpc_kind::PROPOSE => ResultDetail::Plain,
+                    _ => ResultDetail::Explained,
+                };
+                subsystems.proposer.handle_forwarded(body, detail).await
             }),
             rpc_kind::PROPOSE_ONCE => respond(body, |request| async move {
                 subsystems.proposer.handle_identified(request).await
+            }),
+            rpc_kind::RECALL_WRITE => respond(body, |request| async move {
+                subsystems.proposer.handle_recall(request).await
             }),
             rpc_kind::RENEW_SESSION => respond(body, |request| async move {
                 leader_reply::encode(subsystems.sessions.handle_forwarded_renewal(request).await)

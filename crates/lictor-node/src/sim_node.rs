@@ -42,6 +42,8 @@ impl SimMember {
     pub const PROBE: u16 = rpc_kind::PROBE;
     /// The kind of the RPC that forwards a write with an identity.
     pub const PROPOSE_ONCE: u16 = rpc_kind::PROPOSE_ONCE;
+    /// The kind of the RPC that asks another server for the outcome of a write.
+    pub const RECALL_WRITE: u16 = rpc_kind::RECALL_WRITE;
     /// The kind of the RPC that reads a stored value for another server.
     pub const FETCH_VALUE: u16 = rpc_kind::FETCH_VALUE;
 

@@ -5,6 +5,7 @@ pub(crate) mod deduplication;
 pub(crate) mod forward;
 pub(crate) mod identity;
 pub(crate) mod pending_proposals;
+mod recall;
 pub(crate) mod repetition;
 pub(crate) mod session_ttl;
 pub(crate) mod state_quota;
@@ -169,7 +170,12 @@ impl Proposer {
     ) -> ProposalResult {
         let raft_status = &self.replica.raft_status;
         let term = raft_status.serving_term().ok_or(ProposeError::NoLeader)?;
-        let claim = attempt.map(|attempt| self.recent.claim(attempt, raft_status.commit_index()));
+        let recalled = match attempt {
+            // Box this rarely needed future to keep the future of every write small.
+            Some(attempt) if self.recent.needs_recall(attempt) => Some(Box::pin(self.recall(attempt)).await),
+            attempt => attempt.map(Ok),
+        };
+        let claim = recalled.map(|attempt| self.recent.claim(attempt?, raft_status.commit_index()));
         let claim = match claim.transpose() {
             Ok(claim) => claim,
             Err((index, result)) => {

@@ -694,8 +694,8 @@ impl Process {
                 };
                 let is_txn = entry.is_some_and(|entry| matches!(entry.command, Some(Command::Txn(_))));
                 let mut response = self.member.handle_rpc(&packet.sender.server, kind, body);
-                if is_txn {
-                    // The results of a forwarded transaction contain values.
+                if is_txn || kind == SimMember::RECALL_WRITE {
+                    // The results of a transaction contain values.
                     response = self.values.polled_as(Reader::Client, response);
                 } else if kind == SimMember::FETCH_VALUE {
                     response = self.values.polled_as(Reader::Repair, response);

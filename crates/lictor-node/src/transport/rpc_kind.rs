@@ -14,6 +14,9 @@ pub(crate) const PROPOSE_EXPLAINED: u16 = 50;
 /// Forwards a write that its sender may repeat, from cluster version 2 on. Request: `ProposeRequest`. Result:
 /// `ProposeReply`.
 pub(crate) const PROPOSE_ONCE: u16 = 51;
+/// Asks a server about a write that is older than the leader's memory, from cluster version 2 on. Request: `RecallRequest`.
+/// Result: `ProposeReply`, without an outcome if no entry up to its applied index has the write.
+pub(crate) const RECALL_WRITE: u16 = 52;
 /// Forwards a session renewal to the leader. Request: `RenewRequest`. Result: `RenewReply`.
 pub(crate) const RENEW_SESSION: u16 = 2;
 /// Stream on which a follower fetches a Raft snapshot from the leader. Header: `SnapshotDescriptor`.
@@ -116,6 +119,7 @@ const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
     (PROPOSE, Channel::Rpc, Callers::Server),
     (PROPOSE_EXPLAINED, Channel::Rpc, Callers::Server),
     (PROPOSE_ONCE, Channel::Rpc, Callers::Server),
+    (RECALL_WRITE, Channel::Rpc, Callers::Server),
     (RENEW_SESSION, Channel::Rpc, Callers::Server),
     (RAFT_SNAPSHOT, Channel::Stream, Callers::Server),
     (HELLO, Channel::Rpc, Callers::Server),

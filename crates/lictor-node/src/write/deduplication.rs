@@ -38,6 +38,14 @@ impl Deduplicator {
         self.0.lock()
     }
 
+    /// Returns whether only another server's memory can tell whether an earlier attempt was applied.
+    pub(crate) fn needs_recall(&self, attempt: IdentifiedAttempt) -> bool {
+        attempt.is_repeat && {
+            let recent = self.lock();
+            !recent.covers(attempt.since) && recent.find(attempt.id, attempt.since).is_none()
+        }
+    }
+
     /// Returns the right to propose the write, or else the response to the attempt. `commit` is the leader's commit index.
     pub(crate) fn claim(
         &self,

@@ -7,6 +7,7 @@
 
 mod large_values;
 mod pipeline_stalls;
+mod repeated_writes;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -98,6 +99,18 @@ impl ServerSpec {
         corrupt: impl FnOnce(&mut State),
         checkpoint: impl CheckpointStore,
     ) -> Server {
+        let mut initial =
+            InitialState::bootstrap(Config::new(self.id, incarnation), initial_members.iter().cloned());
+        corrupt(&mut initial.state);
+        self.start_from(listener, initial, checkpoint)
+    }
+
+    fn start_from(
+        &self,
+        listener: TcpListener,
+        initial: InitialState,
+        checkpoint: impl CheckpointStore,
+    ) -> Server {
         let node = Node::new(NodeOptions {
             identity: self.identity.clone(),
             raft_id: self.id,
@@ -121,9 +134,6 @@ impl ServerSpec {
         };
         let peers = node.connect(|handler| Peers::new(config, handler));
         peers.serve(listener);
-        let mut initial =
-            InitialState::bootstrap(Config::new(self.id, incarnation), initial_members.iter().cloned());
-        corrupt(&mut initial.state);
         let log = MemLog::open(&self.disk).unwrap();
         node.start(initial, log, checkpoint).unwrap();
         Server {

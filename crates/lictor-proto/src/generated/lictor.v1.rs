@@ -1721,6 +1721,16 @@ pub struct ProposeRequest {
     #[prost(bool, tag = "3")]
     pub is_repeat: bool,
 }
+/// The leader's question about a write that is older than its own memory of writes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecallRequest {
+    /// As in `Entry`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub write_id: ::prost::bytes::Bytes,
+    /// As in `ProposeRequest`.
+    #[prost(uint64, tag = "2")]
+    pub since: u64,
+}
 /// The response to a command that was forwarded to the leader.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ProposeReply {

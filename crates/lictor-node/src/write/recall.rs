@@ -1,0 +1,109 @@
+//! Lets a leader with a short memory of writes consult that of the other servers.
+//!
+//! A client agent sends a write to a server that has just crashed, and is in doubt. That server restarts, and becomes the
+//! leader before the agent repeats the write. Only the servers that kept running know whether it was applied.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use lictor_core::{ProposeError, RememberedResult};
+use lictor_proto::v1::{ProposeReply, RecallRequest};
+use lictor_proto::{LogIndex, RaftId, WriteId};
+use lictor_state::Outcome;
+use prost::Message as _;
+
+use crate::clock::now;
+use crate::transport::{leader_reply, rpc_kind};
+use crate::write::Proposer;
+use crate::write::deduplication::IdentifiedAttempt;
+
+/// Maximum time that the leader waits for the other servers. The sender of the write then repeats its attempt.
+const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What another server knows about a write.
+enum Recalled {
+    Applied(RememberedResult),
+    /// No entry up to this index has the write.
+    AbsentThrough(LogIndex),
+    /// The server's memory is too short too, or it has discarded the outcome.
+    Forgotten,
+    NoResponse,
+}
+
+impl Proposer {
+    /// Returns `attempt` with a bound that this server's memory covers, or else the response to the attempt.
+    pub(super) async fn recall(
+        &self,
+        attempt: IdentifiedAttempt,
+    ) -> Result<IdentifiedAttempt, RememberedResult> {
+        let membership = self.replica.membership();
+        let servers = membership.servers().map(|server| RaftId(server.raft_id));
+        let others = servers.filter(|server| *server != self.replica.me);
+        let mut responses: FuturesUnordered<_> = others.map(|server| self.ask(server, attempt)).collect();
+        let mut error = ProposeError::Unverifiable;
+        while let Some(recalled) = responses.next().await {
+            let applied = self.replica.raft_status.applied_index();
+            match recalled {
+                Recalled::Applied(result) if result.0 <= applied => return Err(result),
+                Recalled::AbsentThrough(index) if self.recent.lock().covers(index.min(applied)) => {
+                    let since = index.min(applied);
+                    return Ok(IdentifiedAttempt { since, ..attempt });
+                }
+                Recalled::Forgotten => {}
+                // The sender retries. By then, one of the two servers may have caught up.
+                _ => error = ProposeError::NoLeader,
+            }
+        }
+        Err((LogIndex(0), Err(error)))
+    }
+
+    async fn ask(&self, server: RaftId, attempt: IdentifiedAttempt) -> Recalled {
+        let Some(link) = self.transport.link.get() else {
+            return Recalled::NoResponse;
+        };
+        let request = RecallRequest {
+            write_id: Bytes::copy_from_slice(&attempt.id.0),
+            since: attempt.since.0,
+        };
+        let (body, deadline) = (request.encode_to_vec().into(), now() + RECALL_TIMEOUT);
+        let Ok(response) = link.call(server, rpc_kind::RECALL_WRITE, body, deadline).await else {
+            return Recalled::NoResponse;
+        };
+        match leader_reply::decode::<ProposeReply>(response) {
+            Ok(reply) => match reply.outcome.map(Outcome::from_message) {
+                None => Recalled::AbsentThrough(LogIndex(reply.applied)),
+                Some(Some(outcome)) => Recalled::Applied((LogIndex(reply.entry_index), Ok(outcome))),
+                Some(None) => Recalled::NoResponse,
+            },
+            Err(error @ (ProposeError::ResultsUnavailable(_) | ProposeError::ResultsTooLarge(_))) => {
+                Recalled::Applied((LogIndex(0), Err(error)))
+            }
+            Err(ProposeError::Unverifiable) => Recalled::Forgotten,
+            Err(_) => Recalled::NoResponse,
+        }
+    }
+
+    /// Handles [`rpc_kind::RECALL_WRITE`].
+    pub(crate) async fn handle_recall(&self, request: RecallRequest) -> Bytes {
+        let (status, since) = (&self.replica.raft_status, LogIndex(request.since));
+        // The apply stage records its writes before it raises this index, so the index must be read first.
+        let applied = status.applied_index();
+        let Some(id) = WriteId::from_slice(&request.write_id).filter(|_| !status.has_diverged()) else {
+            return leader_reply::encode(Err::<(), _>(ProposeError::Unverifiable));
+        };
+        let (found, is_covered) = {
+            let recent = self.recent.lock();
+            (recent.find(id, since), recent.covers(since))
+        };
+        match found {
+            Some((index, result)) => self.encode_write_reply(result, index.0).await,
+            None if is_covered => leader_reply::encode(Ok(ProposeReply {
+                applied: applied.0,
+                ..ProposeReply::default()
+            })),
+            None => leader_reply::encode(Err::<(), _>(ProposeError::Unverifiable)),
+        }
+    }
+}
