@@ -293,6 +293,8 @@ impl Target {
     pub(crate) fn format_ratio(self, lictor: f64, reference: Option<f64>) -> String {
         match (self, reference) {
             (_, None) => "-".to_owned(),
+            // A count of failures can be 0.
+            (_, Some(reference)) if lictor == 0.0 || reference == 0.0 => "-".to_owned(),
             (Self::Fraction { .. } | Self::AtMost { .. }, Some(reference)) => {
                 format!("1/{}", significant_digits(reference / lictor))
             }
