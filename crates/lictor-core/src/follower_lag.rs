@@ -18,6 +18,14 @@ const TARGETS_MAX: usize = 16;
 pub struct FollowerLag(VecDeque<(LogIndex, Duration)>);
 
 impl FollowerLag {
+    /// Records that this server has been unable to reach `leader_applied` since the time `since`. Call it before the first
+    /// probe of a term: a leader that steps down because its disk has stalled got no probes during that stall.
+    pub fn backdate(&mut self, leader_applied: LogIndex, since: Duration) {
+        self.0.retain(|(_, learned_at)| *learned_at < since);
+        self.0.truncate(TARGETS_MAX - 1);
+        self.0.push_back((leader_applied, since));
+    }
+
     /// Records a probe, and returns whether this server lags.
     pub fn observe(&mut self, leader_applied: LogIndex, applied: LogIndex, now: Duration) -> bool {
         if self.0.len() == TARGETS_MAX {
@@ -48,6 +56,15 @@ mod tests {
     fn follower_that_trails_by_one_probe_never_lags() {
         let mut lag = FollowerLag::default();
         assert!((1..100).all(|probe| !observe(&mut lag, 1000 * probe, 1000 * (probe - 1), probe)));
+    }
+
+    #[test]
+    fn stall_before_the_first_probe_counts() {
+        let mut lag = FollowerLag::default();
+        lag.backdate(LogIndex(10), Duration::ZERO);
+        assert!(!observe(&mut lag, 10, 9, 1));
+        assert!(observe(&mut lag, 11, 9, 2));
+        assert!(!observe(&mut lag, 12, 11, 3));
     }
 
     #[test]

@@ -77,7 +77,7 @@ impl<W: LogWriter> LogWorker<W> {
             return;
         };
         let from = Instant::now();
-        if let Err(error) = self.writer.append(tasks) {
+        if let Err(error) = self.replica.during_log_write(|| self.writer.append(tasks)) {
             // Never retry: after a failed fsync, the contents of the file on disk are unknown.
             log_failed("failed to write the Raft log", &error);
         }

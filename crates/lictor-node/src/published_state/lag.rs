@@ -30,6 +30,8 @@ pub(crate) struct Lag {
     is_lagging: AtomicBool,
     /// The applied index in the latest probe.
     leader_applied: AtomicU64,
+    /// The start of the write to the Raft log that is in progress, as elapsed time.
+    log_write_since: Mutex<Option<Duration>>,
     /// Notified by each probe that finds this server lagging.
     found_lagging: Arc<Notify>,
     /// The sender of the latest probe.
@@ -65,8 +67,13 @@ impl Replica {
         if probe.term == 0 || term < probes.term || !self.may_be_leader(leader, term) {
             return;
         }
-        (probes.term, probes.last_at) = (term, Some(now()));
         let applied = self.raft_status.applied_index();
+        if term > probes.term
+            && let Some(since) = *lag.log_write_since.lock()
+        {
+            probes.lag.backdate(LogIndex(probe.applied), since);
+        }
+        (probes.term, probes.last_at) = (term, Some(now()));
         let is_lagging = probes
             .lag
             .observe(LogIndex(probe.applied), applied, self.clock.elapsed());
@@ -89,6 +96,14 @@ impl Replica {
             }
             _ => {}
         }
+    }
+
+    /// Runs a write to the Raft log. If it stalls, the next leader's first probe counts its duration as lag.
+    pub(crate) fn during_log_write<T>(&self, write: impl FnOnce() -> T) -> T {
+        *self.lag.log_write_since.lock() = Some(self.clock.elapsed());
+        let result = write();
+        *self.lag.log_write_since.lock() = None;
+        result
     }
 
     /// Returns whether to believe a server that claims to lead in `term`. Raft decides that unless its thread is stalled.
