@@ -108,7 +108,8 @@ impl<'a> Watcher<'a> {
     }
 
     pub(crate) fn run(mut self) {
-        let mut client = self.epoch.client(self.template.endpoint);
+        let mut connected_to = self.template.endpoint;
+        let mut client = self.epoch.client(connected_to);
         // The pause lets changes and restores happen between two requests too.
         while self.epoch.pace(self.rng.below(600 * MS)) {
             if self.is_suspended() {
@@ -139,13 +140,11 @@ impl<'a> Watcher<'a> {
                 }
                 _ => read.cursor = Cursor::None,
             }
-            let mut elsewhere = self.epoch.client(read.endpoint);
-            let client = if read.endpoint == self.template.endpoint {
-                &mut client
-            } else {
-                &mut elsewhere
-            };
-            if let Some(read) = self.epoch.read(client, read, self.view.clone()) {
+            // A connection that idles during a query elsewhere may lose its process, and would fail under a later fault.
+            if std::mem::replace(&mut connected_to, read.endpoint) != read.endpoint {
+                client = self.epoch.client(read.endpoint);
+            }
+            if let Some(read) = self.epoch.read(&mut client, read, self.view.clone()) {
                 self.accept(read);
             }
         }
