@@ -18,8 +18,8 @@ const TARGETS_MAX: usize = 16;
 pub struct FollowerLag(VecDeque<(LogIndex, Duration)>);
 
 impl FollowerLag {
-    /// Records that this server has been unable to reach `leader_applied` since the time `since`. Call it before the first
-    /// probe of a term: a leader that steps down because its disk has stalled got no probes during that stall.
+    /// Counts this server as trailing from the time `since`, until it has applied `leader_applied`. Call it before the first
+    /// probe of a term if the log has been busy since then. For example, a leader gets no probes while its disk stalls.
     pub fn backdate(&mut self, leader_applied: LogIndex, since: Duration) {
         self.0.retain(|(_, learned_at)| *learned_at < since);
         self.0.truncate(TARGETS_MAX - 1);

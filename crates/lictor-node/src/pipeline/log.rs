@@ -36,6 +36,7 @@ pub(crate) struct LogWorker<W> {
 
 impl<W: LogWriter> Worker<LogWork> for LogWorker<W> {
     fn work(&mut self, items: &mut Vec<LogWork>) {
+        self.replica.set_writing_log(true);
         let mut tasks: Vec<LogTask> = Vec::new();
         let mut compact_to = None;
         let mut bytes = 0;
@@ -68,6 +69,7 @@ impl<W: LogWriter> Worker<LogWork> for LogWorker<W> {
             }
             self.reclaim_space();
         }
+        self.replica.set_writing_log(false);
     }
 }
 
@@ -77,7 +79,7 @@ impl<W: LogWriter> LogWorker<W> {
             return;
         };
         let from = Instant::now();
-        if let Err(error) = self.replica.during_log_write(|| self.writer.append(tasks)) {
+        if let Err(error) = self.writer.append(tasks) {
             // Never retry: after a failed fsync, the contents of the file on disk are unknown.
             log_failed("failed to write the Raft log", &error);
         }

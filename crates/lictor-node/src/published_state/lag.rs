@@ -98,12 +98,9 @@ impl Replica {
         }
     }
 
-    /// Runs a write to the Raft log. If it stalls, the next leader's first probe counts its duration as lag.
-    pub(crate) fn during_log_write<T>(&self, write: impl FnOnce() -> T) -> T {
-        *self.lag.log_write_since.lock() = Some(self.clock.elapsed());
-        let result = write();
-        *self.lag.log_write_since.lock() = None;
-        result
+    /// Records the start or the end of a write to the Raft log. If it stalls, a new leader's first probe counts that as lag.
+    pub(crate) fn set_writing_log(&self, is_writing: bool) {
+        *self.lag.log_write_since.lock() = is_writing.then(|| self.clock.elapsed());
     }
 
     /// Returns whether to believe a server that claims to lead in `term`. Raft decides that unless its thread is stalled.
