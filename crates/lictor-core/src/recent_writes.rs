@@ -7,7 +7,8 @@
 //! * the write is neither in the memory nor in flight;
 //! * it is still the leader of the term in which it checked. It had applied all entries of earlier terms by then.
 //!
-//! A duplicate that is delayed until its write is forgotten fails the first condition.
+//! A duplicate that is delayed until its write is forgotten fails the first condition. Another server's memory can raise
+//! the index of an attempt: see [`RecentWrites::absent_through`].
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -54,6 +55,8 @@ pub enum Admission {
 #[derive(Debug, Default)]
 pub struct RecentWrites {
     floor: LogIndex,
+    /// The last entry whose writes have been recorded. It can trail the applied index.
+    end: LogIndex,
     /// Oldest first.
     generations: VecDeque<Generation>,
     in_flight: HashSet<WriteId, FxBuildHasher>,
@@ -108,6 +111,17 @@ impl RecentWrites {
     /// Returns whether the memory is complete above `since`.
     pub fn covers(&self, since: LogIndex) -> bool {
         since >= self.floor
+    }
+
+    /// Returns an index such that no entry above `since` and up to that index has the write `id`. Returns `None` if the write
+    /// was applied, or if the memory cannot tell.
+    pub fn absent_through(&self, id: WriteId, since: LogIndex) -> Option<LogIndex> {
+        (self.covers(since) && self.find(id, since).is_none()).then_some(self.end)
+    }
+
+    /// Notes that [`Self::record`] has been called for all writes up to `index`.
+    pub fn finish_through(&mut self, index: LogIndex) {
+        self.end = self.end.max(index);
     }
 
     /// Ends the claim on a write. If it was applied, [`Self::record`] must have been called.
@@ -293,6 +307,18 @@ mod tests {
                 Admission::Unverifiable
             ));
         }
+    }
+
+    #[test]
+    fn write_is_absent_only_from_entries_that_have_been_recorded() {
+        let mut recent = RecentWrites::default();
+        assert_eq!(recent.absent_through(id(1), LogIndex(4)), Some(LogIndex(0)));
+        recent.skip_to(LogIndex(4));
+        recent.record(id(2), LogIndex(5), &Outcome::Bool(true), NOW);
+        recent.finish_through(LogIndex(6));
+        assert_eq!(recent.absent_through(id(1), LogIndex(4)), Some(LogIndex(6)));
+        assert_eq!(recent.absent_through(id(1), LogIndex(3)), None);
+        assert_eq!(recent.absent_through(id(2), LogIndex(4)), None);
     }
 
     #[test]

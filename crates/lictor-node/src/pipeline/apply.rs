@@ -99,6 +99,8 @@ pub(crate) struct ApplyWorker {
     results: Vec<(ProposalId, LogIndex, ProposalResult)>,
     /// The outcomes of the unpublished entries that have a write ID.
     identified: Vec<(WriteId, LogIndex, Outcome)>,
+    /// The last entry whose writes have been added to `identified`. A restore publishes its index before that.
+    identified_through: LogIndex,
     /// Start time and first log index of the batch that is being applied and is not yet visible to readers.
     batch_start: Option<(Instant, LogIndex)>,
     /// Size of the log entries applied since the last write to the checkpoint.
@@ -145,6 +147,7 @@ impl ApplyWorker {
             effects,
             results,
             identified: Vec::new(),
+            identified_through: LogIndex(0),
             batch_start: None,
             log_bytes: 0,
             reported,
@@ -214,7 +217,11 @@ impl ApplyWorker {
         }
         self.log_bytes += ENTRY_OVERHEAD_BYTES + data.len();
         let outcome = self.apply_entry(index, term, data);
-        if let Some(id) = proposal.filter(|_| !self.is_aborted) {
+        if self.is_aborted {
+            return;
+        }
+        self.identified_through = index;
+        if let Some(id) = proposal {
             self.results.push((id, index, Ok(outcome)));
         }
     }
@@ -339,9 +346,11 @@ impl ApplyWorker {
             self.send_to_checkpoint(CheckpointWork::Drop(old), 1);
         }
         // A repeated write gets its result only once its entry is visible, and before its claim ends.
-        self.proposer
-            .recent
-            .record(&mut self.identified, self.replica.clock.elapsed());
+        self.proposer.recent.record(
+            &mut self.identified,
+            self.identified_through,
+            self.replica.clock.elapsed(),
+        );
         self.replica.raft_status.set_applied(applied.0);
         self.finish_batch(applied.0);
         // Wake blocking queries before delivering the results of writes, because the queries have waited

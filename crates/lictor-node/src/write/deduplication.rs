@@ -74,15 +74,18 @@ impl Deduplicator {
         })
     }
 
-    /// Remembers the outcomes of applied entries, which must be in log order.
-    pub(crate) fn record(&self, applied: &mut Vec<(WriteId, LogIndex, Outcome)>, now: Duration) {
-        if applied.is_empty() {
-            return;
-        }
+    /// Remembers the outcomes of the entries up to `through`, which must be in log order.
+    pub(crate) fn record(
+        &self,
+        applied: &mut Vec<(WriteId, LogIndex, Outcome)>,
+        through: LogIndex,
+        now: Duration,
+    ) {
         let mut recent = self.lock();
         for (id, index, outcome) in &*applied {
             recent.record(*id, *index, outcome, now);
         }
+        recent.finish_through(through);
         drop(recent);
         applied.clear();
     }

@@ -1,7 +1,7 @@
 //! Lets a leader with a short memory of writes consult that of the other servers.
 //!
-//! A client agent sends a write to a server that has just crashed, and is in doubt. That server restarts, and becomes the
-//! leader before the agent repeats the write. Only the servers that kept running know whether it was applied.
+//! A client agent sends a write to a server that has just crashed, and gets no response. That server restarts, and becomes
+//! the leader before the agent repeats the write. Only the servers that kept running know whether it was applied.
 
 use std::time::Duration;
 
@@ -24,7 +24,9 @@ const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What another server knows about a write.
 enum Recalled {
-    Applied(RememberedResult),
+    Applied(LogIndex, Outcome),
+    /// The write was applied, but the server cannot send its results.
+    AppliedWithoutResults(ProposeError),
     /// No entry up to this index has the write.
     AbsentThrough(LogIndex),
     /// The server's memory is too short too, or it has discarded the outcome.
@@ -33,7 +35,7 @@ enum Recalled {
 }
 
 impl Proposer {
-    /// Returns `attempt` with a bound that this server's memory covers, or else the response to the attempt.
+    /// Returns `attempt` with a later `since` that this server's memory covers, or else the response to the attempt.
     pub(super) async fn recall(
         &self,
         attempt: IdentifiedAttempt,
@@ -42,21 +44,26 @@ impl Proposer {
         let servers = membership.servers().map(|server| RaftId(server.raft_id));
         let others = servers.filter(|server| *server != self.replica.me);
         let mut responses: FuturesUnordered<_> = others.map(|server| self.ask(server, attempt)).collect();
-        let mut error = ProposeError::Unverifiable;
+        let (mut error, mut without_results) = (ProposeError::Unverifiable, None);
         while let Some(recalled) = responses.next().await {
+            // A follower can apply an entry before the leader. The response to a write must not precede it here.
             let applied = self.replica.raft_status.applied_index();
             match recalled {
-                Recalled::Applied(result) if result.0 <= applied => return Err(result),
+                Recalled::Applied(index, outcome) if index <= applied => return Err((index, Ok(outcome))),
                 Recalled::AbsentThrough(index) if self.recent.lock().covers(index.min(applied)) => {
                     let since = index.min(applied);
                     return Ok(IdentifiedAttempt { since, ..attempt });
                 }
+                // Another server may still have them.
+                Recalled::AppliedWithoutResults(error) => without_results = Some(error),
                 Recalled::Forgotten => {}
-                // The sender retries. By then, one of the two servers may have caught up.
-                _ => error = ProposeError::NoLeader,
+                // That server is unreachable, or is at another index than this one. The sender retries.
+                Recalled::Applied(..) | Recalled::AbsentThrough(_) | Recalled::NoResponse => {
+                    error = ProposeError::NoLeader;
+                }
             }
         }
-        Err((LogIndex(0), Err(error)))
+        Err((LogIndex(0), Err(without_results.unwrap_or(error))))
     }
 
     async fn ask(&self, server: RaftId, attempt: IdentifiedAttempt) -> Recalled {
@@ -74,11 +81,11 @@ impl Proposer {
         match leader_reply::decode::<ProposeReply>(response) {
             Ok(reply) => match reply.outcome.map(Outcome::from_message) {
                 None => Recalled::AbsentThrough(LogIndex(reply.applied)),
-                Some(Some(outcome)) => Recalled::Applied((LogIndex(reply.entry_index), Ok(outcome))),
+                Some(Some(outcome)) => Recalled::Applied(LogIndex(reply.entry_index), outcome),
                 Some(None) => Recalled::NoResponse,
             },
             Err(error @ (ProposeError::ResultsUnavailable(_) | ProposeError::ResultsTooLarge(_))) => {
-                Recalled::Applied((LogIndex(0), Err(error)))
+                Recalled::AppliedWithoutResults(error)
             }
             Err(ProposeError::Unverifiable) => Recalled::Forgotten,
             Err(_) => Recalled::NoResponse,
@@ -88,22 +95,20 @@ impl Proposer {
     /// Handles [`rpc_kind::RECALL_WRITE`].
     pub(crate) async fn handle_recall(&self, request: RecallRequest) -> Bytes {
         let (status, since) = (&self.replica.raft_status, LogIndex(request.since));
-        // The apply stage records its writes before it raises this index, so the index must be read first.
-        let applied = status.applied_index();
         let Some(id) = WriteId::from_slice(&request.write_id).filter(|_| !status.has_diverged()) else {
             return leader_reply::encode(Err::<(), _>(ProposeError::Unverifiable));
         };
-        let (found, is_covered) = {
+        let known = {
             let recent = self.recent.lock();
-            (recent.find(id, since), recent.covers(since))
+            (recent.find(id, since), recent.absent_through(id, since))
         };
-        match found {
-            Some((index, result)) => self.encode_write_reply(result, index.0).await,
-            None if is_covered => leader_reply::encode(Ok(ProposeReply {
-                applied: applied.0,
+        match known {
+            (Some((index, result)), _) => self.encode_write_reply(result, index.0).await,
+            (None, Some(absent_through)) => leader_reply::encode(Ok(ProposeReply {
+                applied: absent_through.0,
                 ..ProposeReply::default()
             })),
-            None => leader_reply::encode(Err::<(), _>(ProposeError::Unverifiable)),
+            (None, None) => leader_reply::encode(Err::<(), _>(ProposeError::Unverifiable)),
         }
     }
 }
