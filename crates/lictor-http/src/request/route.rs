@@ -134,7 +134,7 @@ pub(crate) enum Rate {
     ExceptLocks(fn(Verb, Query<'_>) -> bool),
 }
 
-/// What a client agent does if it loses the response to a write.
+/// A client agent's reaction to a lost response to a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Repeat {
     /// It reports an unknown outcome.

@@ -22,7 +22,7 @@ use crate::write::deduplication::IdentifiedAttempt;
 /// Maximum time that the leader waits for the other servers. The sender of the write then repeats its attempt.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What another server knows about a write.
+/// Another server's response about a write.
 enum Recalled {
     Applied(LogIndex, Outcome),
     /// The write was applied, but the server cannot send its results.
