@@ -454,9 +454,16 @@ impl<R: LogReader> Core<R> {
         }) = payload
         {
             acked = payload.remove(&me).unwrap_or_default();
-            let known = &mut self.reversion.acked_positions.0;
-            known.retain(|id, _| [me, message.from].contains(id));
-            known.append(&mut payload);
+            // A delayed message has older positions than this member knows. If they replaced the known ones, a member
+            // with a stale data directory would go undetected, and could elect a leader that lacks committed entries.
+            let (known, members) = (&mut self.reversion.acked_positions, self.raw.raft.prs());
+            known.0.retain(|id, (term, _)| {
+                let is_member = *id == message.from || members.get(*id).is_some() || payload.contains_key(id);
+                *id == me || is_member && term.0 <= message.term
+            });
+            for (id, position) in payload {
+                known.record(id, position);
+            }
             for (term, first, leader) in term_starts.iter().filter(|(_, first, _)| first.0 > 0) {
                 self.reversion.acked_positions.1.insert(term, first, leader);
             }

@@ -246,3 +246,30 @@ fn diverged_sole_voter_does_not_lead_after_a_restart() {
 
     assert_eq!(cluster.leader(), None);
 }
+
+#[test]
+fn delayed_heartbeat_does_not_erase_later_acknowledgements() {
+    let mut cluster = TestCluster::with_leader(3);
+    let mut delayed = Vec::new();
+    // The first heartbeat may have no position for member 3. The second has an older one.
+    for proposals in [0..20, 20..40] {
+        let mut heartbeat = super::Message {
+            from: 1,
+            to: 2,
+            term: cluster.node(1).core.status().term.0,
+            ..Default::default()
+        };
+        heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+        delayed.push(cluster.node(1).core.encode_message(&heartbeat));
+        cluster.propose(1, proposals);
+        cluster.ticks(10);
+    }
+    let last = cluster.node(1).core.last_term_index();
+
+    for heartbeat in delayed {
+        cluster.input(2, Input::Peer(heartbeat));
+
+        let known = cluster.node(2).core.acked_positions();
+        assert_eq!([known.get(1), known.get(3)], [last, last]);
+    }
+}
