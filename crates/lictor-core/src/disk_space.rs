@@ -28,6 +28,8 @@ const TRAILING_MIN_BYTES: u64 = 8 << 20;
 const LAGGING_FACTOR: u64 = 4;
 /// The most that is retained, unless a snapshot is even larger.
 const RETAINED_MAX_BYTES: u64 = 8 << 30;
+/// A load leaves this fraction of the base reserve for the values that the store still buffers.
+const LOAD_MARGIN_FRACTION: u64 = 8;
 /// Size of the unflushed changes that triggers a checkpoint flush, if there is enough space.
 const FLUSH_MAX_BYTES: u64 = 12 << 20;
 
@@ -86,8 +88,22 @@ impl DiskUsage {
 
     /// Returns the space that is left before the disk counts as nearly full.
     pub fn spare_bytes(&self) -> u64 {
-        let reserve = self.base_reserve_bytes() + self.checkpoint_bytes.min(REWRITE_MAX_BYTES);
-        self.available_bytes().saturating_sub(reserve)
+        self.available_bytes().saturating_sub(self.reserve_bytes())
+    }
+
+    fn reserve_bytes(&self) -> u64 {
+        self.base_reserve_bytes() + self.checkpoint_bytes.min(REWRITE_MAX_BYTES)
+    }
+
+    /// Returns the space for the values of a state that is being loaded. `log_bytes` of the Raft log are discarded after
+    /// the load, which may therefore borrow as much of the base reserve.
+    ///
+    /// A server that crashes with many unapplied entries cannot compact them. If they fill its disk and it then needs a
+    /// Raft snapshot, only that snapshot can free the space.
+    pub fn loadable_bytes(&self, log_bytes: u64) -> u64 {
+        let base = self.base_reserve_bytes();
+        let kept = self.reserve_bytes() - log_bytes.min(base) + base / LOAD_MARGIN_FRACTION;
+        self.available_bytes().saturating_sub(kept)
     }
 
     /// Returns the free space that may be filled with temporary files.
@@ -179,6 +195,19 @@ mod tests {
             state_bytes: state_mib * MIB,
             large_value_bytes: 0,
         }
+    }
+
+    #[test]
+    fn load_borrows_as_much_of_the_base_reserve_as_the_discarded_log_frees() {
+        let loadable_mib =
+            |free_mib, log_mib| usage(100_000, free_mib, 100).loadable_bytes(log_mib * MIB) / MIB;
+
+        // The reserve has 256 MiB, and 100 MiB for the checkpoint. The margin has 32 MiB.
+        assert_eq!(loadable_mib(400, 0), 12);
+        assert_eq!(loadable_mib(300, 0), 0);
+        assert_eq!(loadable_mib(300, 100), 12);
+        assert_eq!(loadable_mib(300, 5000), 168);
+        assert_eq!(loadable_mib(132, 5000), 0);
     }
 
     #[test]

@@ -206,6 +206,8 @@ pub enum Output {
         members: Membership,
         /// The descriptor from the sender's [`Input::SnapshotReady`].
         descriptor: Vec<u8>,
+        /// The approximate size of this member's log, which is discarded after the installation.
+        log_bytes: u64,
     },
     /// The proposal failed or has an unknown outcome. It will not be reported as committed.
     Rejected(ProposalId, RejectReason),

@@ -278,6 +278,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                 from,
                 position,
                 descriptor,
+                log_bytes,
                 ..
             } => {
                 let send = self.apply_sender();
@@ -288,8 +289,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                         position,
                     })
                 };
-                let install =
-                    Arc::clone(&subsystems.raft_snapshots).install(from, position, descriptor, deliver);
+                let install = Arc::clone(&subsystems.raft_snapshots)
+                    .install(from, position, descriptor, log_bytes, deliver);
                 subsystems.transport.spawn(install);
             }
             other => fatal(

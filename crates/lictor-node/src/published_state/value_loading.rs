@@ -11,15 +11,18 @@ use crate::published_state::Replica;
 
 /// Delay before a load is repeated after its values could not be written.
 pub(crate) const LOAD_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// A load stops when the spare space is down to this fraction of the disk's base reserve. The margin covers the
-/// values that the store still buffers.
-const MARGIN_FRACTION: u64 = 8;
 
 impl Replica {
     /// Returns the loader for one load of a state. It fails before the disk becomes nearly full, so a load never
     /// takes the space that is reserved for essential writes. Values that the current state has too are not written
     /// again. Using the loader blocks on the disk.
     pub(crate) fn value_loader(self: &Arc<Self>) -> ValueLoader {
+        self.value_loader_replacing(0)
+    }
+
+    /// Like [`Self::value_loader`], for a load after which `log_bytes` of the Raft log are discarded. It may borrow that
+    /// much of the reserve.
+    pub(crate) fn value_loader_replacing(self: &Arc<Self>, log_bytes: u64) -> ValueLoader {
         let Some(store) = self.value_store.get() else {
             return ValueLoader::default();
         };
@@ -27,6 +30,7 @@ impl Replica {
             .reusing(self.view.load_full())
             .with_space_limit(Arc::new(SpareSpace {
                 replica: Arc::clone(self),
+                log_bytes,
                 unmeasured_bytes_left: AtomicU64::new(self.disk.measure_after_bytes()),
             }))
     }
@@ -37,6 +41,8 @@ impl Replica {
 #[derive(Debug)]
 struct SpareSpace {
     replica: Arc<Replica>,
+    /// Size of the log that is discarded after the load.
+    log_bytes: u64,
     /// Number of bytes that may still be written before the next measurement.
     unmeasured_bytes_left: AtomicU64,
 }
@@ -49,7 +55,7 @@ impl SpaceLimit for SpareSpace {
             return Ok(());
         }
         let (usage, _) = self.replica.measure_disk();
-        if usage.spare_bytes() < len_bytes as u64 + usage.base_reserve_bytes() / MARGIN_FRACTION {
+        if usage.loadable_bytes(self.log_bytes) < len_bytes as u64 {
             return Err(ValueError::DiskFull(format!(
                 "the remaining {} bytes are reserved; the disk needs space for the old values and the new ones",
                 usage.free_bytes

@@ -133,16 +133,17 @@ impl RaftSnapshots {
     }
 
     /// Fetches a Raft snapshot and passes it to the apply stage through `deliver`, which returns `false` if that
-    /// stage has stopped. Runs on the transport's runtime.
+    /// stage has stopped. `log_bytes` is the size of the log that the snapshot replaces. Runs on the transport's runtime.
     pub(crate) async fn install(
         self: Arc<Self>,
         from: RaftId,
         position: LogPosition,
         descriptor: Vec<u8>,
+        log_bytes: u64,
         deliver: impl FnOnce(State, ClusterMembership) -> bool + Send,
     ) {
         let started = Instant::now();
-        let fetched = self.fetch(from, descriptor.into()).await;
+        let fetched = self.fetch(from, descriptor.into(), log_bytes).await;
         let fetched = fetched.and_then(|received| {
             let members = ClusterMembership::decode(&received.meta.conf_state);
             let (index, term) = received.state.applied();
@@ -187,10 +188,11 @@ impl RaftSnapshots {
     }
 
     /// Receives the contents of a Raft snapshot, and writes its large values to the value store.
-    async fn fetch(&self, from: RaftId, descriptor: Bytes) -> io::Result<LoadedSnapshot> {
+    async fn fetch(&self, from: RaftId, descriptor: Bytes, log_bytes: u64) -> io::Result<LoadedSnapshot> {
         let link = self.transport.link.get();
         let link = link.ok_or_else(|| io::Error::other("peer transport is not configured"))?;
-        let received = link.fetch(from, descriptor, self.replica.value_loader()).await;
+        let values = self.replica.value_loader_replacing(log_bytes);
+        let received = link.fetch(from, descriptor, values).await;
         if let Err(error) = &received
             && error.kind() == io::ErrorKind::StorageFull
         {

@@ -224,11 +224,13 @@ impl<R: LogReader> Core<R> {
         if busy || self.is_leader() || !members.contains(self.config.id) {
             return;
         }
+        let compacted = self.raw.store().truncated().index;
         out.push(Output::Install {
             from: RaftId(message.from),
             position,
             members,
             descriptor: message.get_snapshot().data.clone(),
+            log_bytes: self.log_size.bytes_between(compacted, LogIndex(u64::MAX)),
         });
         self.snapshots.incoming = Some(IncomingSnapshot::Installing(Box::new(message)));
     }

@@ -69,6 +69,8 @@ pub(super) struct TestNode {
     pub(super) snapshot_requests: Vec<RaftId>,
     pub(super) stall_snapshots: bool,
     pub(super) installs: usize,
+    /// The size of the log, as the last installation reported it.
+    pub(super) replaced_log_bytes: u64,
     pub(super) compacted: Vec<LogPosition>,
     pub(super) applied: Vec<CommittedEntry>,
     pub(super) applied_to: LogIndex,
@@ -178,6 +180,7 @@ impl TestCluster {
             snapshot_requests: Vec::new(),
             stall_snapshots: false,
             installs: 0,
+            replaced_log_bytes: 0,
             compacted: Vec::new(),
             applied: view.applied,
             applied_to: view.mark.applied.index,
@@ -253,9 +256,11 @@ impl TestCluster {
                 from,
                 position,
                 descriptor,
+                log_bytes,
                 ..
             } => {
                 node.installs += 1;
+                node.replaced_log_bytes = log_bytes;
                 node.apply_queue.push_back(ApplyWork::Install {
                     from,
                     position,

@@ -358,3 +358,26 @@ fn duplicate_snapshot_message_is_installed_once() {
     assert_eq!(cluster.node(3).installs, 1);
     assert!(same_state(&mut cluster, 1, 3));
 }
+
+#[test]
+fn installation_reports_the_size_of_a_log_that_survived_a_crash() {
+    const ENTRY_BYTES: usize = 4096;
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.node(3).stall_apply = true;
+    for id in 200..220 {
+        let (id, data) = (ProposalId(id), vec![7; ENTRY_BYTES]);
+        cluster.input(1, Input::Propose(vec![Proposal { id, data }]));
+        cluster.settle();
+    }
+    let (disk, _) = cluster.crash(3, 0);
+    cluster.ticks(60);
+    cluster.propose(1, 0..100);
+    cluster.ticks(5);
+    cluster.flush(1);
+
+    cluster.start(config(3, 2), disk);
+    cluster.tick_until(|cluster| cluster.node(3).installs == 1);
+
+    let entries = cluster.node(3).replaced_log_bytes / ENTRY_BYTES as u64;
+    assert!((18..=21).contains(&entries), "{entries}");
+}
