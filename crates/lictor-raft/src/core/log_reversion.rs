@@ -456,10 +456,11 @@ impl<R: LogReader> Core<R> {
             acked = payload.remove(&me).unwrap_or_default();
             // A delayed message has older positions than this member knows. If they replaced the known ones, a member
             // with a stale data directory would go undetected, and could elect a leader that lacks committed entries.
-            let (known, members) = (&mut self.reversion.acked_positions, self.raw.raft.prs());
+            // The leader's own position dates the message. Positions of earlier terms may be from a lost history.
+            let known = &mut self.reversion.acked_positions;
+            let is_newer = payload.get(&message.from) > known.0.get(&message.from);
             known.0.retain(|id, (term, _)| {
-                let is_member = *id == message.from || members.get(*id).is_some() || payload.contains_key(id);
-                *id == me || is_member && term.0 <= message.term
+                [me, message.from].contains(id) || !is_newer && term.0 == message.term
             });
             for (id, position) in payload {
                 known.record(id, position);

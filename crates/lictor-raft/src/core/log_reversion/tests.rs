@@ -247,20 +247,25 @@ fn diverged_sole_voter_does_not_lead_after_a_restart() {
     assert_eq!(cluster.leader(), None);
 }
 
+/// Returns a heartbeat with the positions that member 1, the leader, knows now.
+fn heartbeat_to_member_2(cluster: &mut TestCluster) -> crate::PeerMessage {
+    let mut heartbeat = super::Message {
+        from: 1,
+        to: 2,
+        term: cluster.node(1).core.status().term.0,
+        ..Default::default()
+    };
+    heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+    cluster.node(1).core.encode_message(&heartbeat)
+}
+
 #[test]
 fn delayed_heartbeat_does_not_erase_later_acknowledgements() {
     let mut cluster = TestCluster::with_leader(3);
     let mut delayed = Vec::new();
     // The first heartbeat may have no position for member 3. The second has an older one.
     for proposals in [0..20, 20..40] {
-        let mut heartbeat = super::Message {
-            from: 1,
-            to: 2,
-            term: cluster.node(1).core.status().term.0,
-            ..Default::default()
-        };
-        heartbeat.set_msg_type(MessageType::MsgHeartbeat);
-        delayed.push(cluster.node(1).core.encode_message(&heartbeat));
+        delayed.push(heartbeat_to_member_2(&mut cluster));
         cluster.propose(1, proposals);
         cluster.ticks(10);
     }
@@ -272,4 +277,21 @@ fn delayed_heartbeat_does_not_erase_later_acknowledgements() {
         let known = cluster.node(2).core.acked_positions();
         assert_eq!([known.get(1), known.get(3)], [last, last]);
     }
+}
+
+#[test]
+fn leader_replaces_the_positions_of_a_lost_history() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.isolated.insert(3);
+    cluster.ticks(10);
+    // Member 2 has heard of entries of an earlier term that no server has any more.
+    let lost = (lictor_proto::Term(1), lictor_proto::LogIndex(70));
+    let known = &mut cluster.node(2).core.reversion.acked_positions;
+    known.0.insert(3, lost);
+    cluster.node(1).core.reversion.acked_positions.0.remove(&3);
+    let heartbeat = heartbeat_to_member_2(&mut cluster);
+
+    cluster.input(2, Input::Peer(heartbeat));
+
+    assert!(!cluster.node(2).core.acked_positions().contains(RaftId(3)));
 }
