@@ -224,13 +224,15 @@ impl<R: LogReader> Core<R> {
         if busy || self.is_leader() || !members.contains(self.config.id) {
             return;
         }
-        let compacted = self.raw.store().truncated().index;
+        // Committed entries do not count, because a compaction may free their space during the installation.
+        let log = &self.raw.raft.raft_log;
+        let (first, end) = (LogIndex(log.committed + 1), LogIndex(log.last_index() + 1));
         out.push(Output::Install {
             from: RaftId(message.from),
             position,
             members,
             descriptor: message.get_snapshot().data.clone(),
-            log_bytes: self.log_size.bytes_between(compacted, LogIndex(u64::MAX)),
+            log_bytes: self.log_reader().stored_bytes(first, end),
         });
         self.snapshots.incoming = Some(IncomingSnapshot::Installing(Box::new(message)));
     }

@@ -360,24 +360,31 @@ fn duplicate_snapshot_message_is_installed_once() {
 }
 
 #[test]
-fn installation_reports_the_size_of_a_log_that_survived_a_crash() {
+fn installation_reports_the_size_of_the_entries_that_cannot_be_compacted() {
     const ENTRY_BYTES: usize = 4096;
-    let mut cluster = TestCluster::with_leader(3);
-    cluster.node(3).stall_apply = true;
-    for id in 200..220 {
-        let (id, data) = (ProposalId(id), vec![7; ENTRY_BYTES]);
-        cluster.input(1, Input::Propose(vec![Proposal { id, data }]));
+    let propose = |cluster: &mut TestCluster, ids: std::ops::Range<u64>| {
+        let proposal = |id| Proposal {
+            id: ProposalId(id),
+            data: vec![7; ENTRY_BYTES],
+        };
+        cluster.input(1, Input::Propose(ids.map(proposal).collect()));
         cluster.settle();
-    }
-    let (disk, _) = cluster.crash(3, 0);
+    };
+    let mut cluster = TestCluster::with_leader(3);
+    propose(&mut cluster, 200..220);
+    cluster.ticks(10);
+    // Member 3 stores three more entries, and never learns that they are committed.
+    cluster.blocked_links = [(2, 1), (3, 1)].into();
+    propose(&mut cluster, 220..223);
+    cluster.blocked_links.clear();
+    cluster.isolated.insert(3);
     cluster.ticks(60);
     cluster.propose(1, 0..100);
     cluster.ticks(5);
     cluster.flush(1);
 
-    cluster.start(config(3, 2), disk);
+    cluster.isolated.clear();
     cluster.tick_until(|cluster| cluster.node(3).installs == 1);
 
-    let entries = cluster.node(3).replaced_log_bytes / ENTRY_BYTES as u64;
-    assert!((18..=21).contains(&entries), "{entries}");
+    assert_eq!(cluster.node(3).replaced_log_bytes / ENTRY_BYTES as u64, 3);
 }
