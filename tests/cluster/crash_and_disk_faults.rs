@@ -508,9 +508,10 @@ fn abandoned_blocking_queries_leak_no_resources() -> Result<()> {
             for n in 0..BATCH_SIZE {
                 let mut poll = UnixStream::connect(&socket)?;
                 let query = ["k?", "?recurse&", "k?stale&", "other?"][n % 4];
+                // The restarted follower may still count as lagging. It would pass the queries to the leader, and not count them.
                 write!(
                     poll,
-                    "GET /v1/kv/{query}index={index}&wait=10m HTTP/1.1\r\nHost: x\r\n\r\n"
+                    "GET /v1/kv/{query}index={index}&wait=10m&noforward HTTP/1.1\r\nHost: x\r\n\r\n"
                 )?;
                 polls.push(poll);
             }
