@@ -98,7 +98,7 @@ impl DiskUsage {
     /// Returns the space for the values of a state that is being loaded. `log_bytes` of the Raft log are discarded after
     /// the load, which may therefore borrow as much of the base reserve.
     ///
-    /// A server that crashes with many unapplied entries cannot compact them. If they fill its disk and it then needs a
+    /// A server that crashes with many uncommitted entries cannot compact them. If they fill its disk and it then needs a
     /// Raft snapshot, only that snapshot can free the space.
     pub fn loadable_bytes(&self, log_bytes: u64) -> u64 {
         let base = self.base_reserve_bytes();

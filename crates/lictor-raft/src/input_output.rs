@@ -206,7 +206,7 @@ pub enum Output {
         members: Membership,
         /// The descriptor from the sender's [`Input::SnapshotReady`].
         descriptor: Vec<u8>,
-        /// The approximate disk space of the log entries that only the installation can discard.
+        /// The approximate disk space of the uncommitted log entries, which the installation discards.
         log_bytes: u64,
     },
     /// The proposal failed or has an unknown outcome. It will not be reported as committed.

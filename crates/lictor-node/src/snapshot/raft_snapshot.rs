@@ -133,7 +133,7 @@ impl RaftSnapshots {
     }
 
     /// Fetches a Raft snapshot and passes it to the apply stage through `deliver`, which returns `false` if that
-    /// stage has stopped. `log_bytes` is the size of the log that the snapshot replaces. Runs on the transport's runtime.
+    /// stage has stopped. `log_bytes` is the size of the uncommitted log entries. Runs on the transport's runtime.
     pub(crate) async fn install(
         self: Arc<Self>,
         from: RaftId,
