@@ -4,12 +4,13 @@
 
 use std::io::{Write as _, stderr};
 use std::net::SocketAddr;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use lictor_tests::{Client, Cluster, Network, Response, Server, skip, wait_until};
+use lictor_tests::{Client, Cluster, Flow, Network, Response, Server, skip, wait_until};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -306,5 +307,41 @@ fn sessions_of_a_server_survive_six_seconds_without_a_network() -> Result<()> {
         })?;
         ensure!(info.contains(&session), "the session has ended");
         Ok(())
+    })
+}
+
+/// With TCP's exponential backoff, a connection resumes only 3 s after the start of an outage of 1.5 s. The election follows.
+#[test]
+#[ignore = "needs root to create network namespaces"]
+fn connections_between_servers_retransmit_at_a_steady_pace() -> Result<()> {
+    /// The backoff allows a ping, a loss probe and four retransmissions before the ping times out.
+    const PACKETS_MIN: u64 = 8;
+    with_agent_on_network(|network, cluster| {
+        let leader = cluster.await_leader(&SERVERS)?;
+        let [from, to] = [1, 2].map(|offset| (leader + offset) % SERVERS.len());
+        let peer = network.host_address(to)?;
+        // The host may use BBR, under which Linux backs off until a connection has left its slow start.
+        let mut use_reno = Command::new("sh");
+        use_reno.args(["-c", "echo reno > /proc/sys/net/ipv4/tcp_congestion_control"]);
+        ensure!(network.on_host(from, &use_reno)?.status()?.success());
+
+        // Followers exchange only pings. Each connection is dropped once it is seen, and is replaced when its ping times out.
+        let mut dropped: Vec<Flow> = Vec::new();
+        wait_until("a connection that retransmits often", TIMEOUT, || {
+            let is_same = |a: &Flow, b: &Flow| (a.local, a.peer) == (b.local, b.peer);
+            for flow in network.flows(from)?.iter().filter(|flow| flow.peer.ip() == peer) {
+                match dropped.iter().find(|first| is_same(first, flow)) {
+                    Some(first) if flow.packets_sent - first.packets_sent >= PACKETS_MIN => {
+                        return Ok(Some(()));
+                    }
+                    Some(_) => {}
+                    None => {
+                        network.flow_rules("add", &[*flow])?;
+                        dropped.extend(network.flows(from)?.into_iter().find(|now| is_same(now, flow)));
+                    }
+                }
+            }
+            Ok(None)
+        })
     })
 }

@@ -17,6 +17,10 @@ pub struct Keepalive {
     pub probes: u32,
     /// `TCP_USER_TIMEOUT`. Linux applies it also to a live peer that does not read, so it suits only peers that always do.
     user_timeout: Option<Duration>,
+    /// `TCP_THIN_LINEAR_TIMEOUTS`. While few packets are in flight, Linux makes the first retransmissions without backoff.
+    /// Otherwise a network outage of 1.5 s stops a connection for 3 s, and the clients still have to wait for an election.
+    /// Under BBR, the option takes effect only after the connection has left its slow start.
+    has_linear_timeouts: bool,
 }
 
 impl Keepalive {
@@ -27,6 +31,7 @@ impl Keepalive {
     /// For connections between agents: closes after 8 s of silence, or of unacknowledged data.
     pub const PEER: &Self = &Self {
         user_timeout: Some(Duration::from_secs(8)),
+        has_linear_timeouts: true,
         ..Self::new(5, 2, 3)
     };
 
@@ -36,6 +41,7 @@ impl Keepalive {
             interval: Duration::from_secs(interval_secs),
             probes,
             user_timeout: None,
+            has_linear_timeouts: false,
         }
     }
 
@@ -57,6 +63,11 @@ pub fn configure(stream: &TcpStream, keepalive: &Keepalive) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     if keepalive.user_timeout.is_some() {
         socket.set_tcp_user_timeout(keepalive.user_timeout)?;
+    }
+    #[cfg(target_os = "linux")]
+    if keepalive.has_linear_timeouts {
+        // Sandboxes and emulators may lack the option. The connection works without it.
+        let _ = socket.set_tcp_thin_linear_timeouts(true);
     }
     socket.set_tcp_keepalive(
         &TcpKeepalive::new()
