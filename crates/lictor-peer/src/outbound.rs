@@ -154,17 +154,17 @@ pub(crate) async fn maintain_stream(local: Arc<LocalPeer>, peer: Arc<Peer>, stre
             peer.open(stream_kind);
             last_address = Arc::clone(&address);
         }
-        tokio::select! {
-            ended = connect_once(&local, &peer, stream_kind, &address, &mut backoff) => {
-                if ended == Some(CloseReason::KeyChanged) {
-                    // The stream reconnects only because a cluster key changed. Leave its send queue open, so
-                    // that new messages wait for the next connection.
-                    continue;
-                }
-            }
+        let ended = tokio::select! {
+            ended = connect_once(&local, &peer, stream_kind, &address, &mut backoff) => ended,
             // Drop the connection when the dial target changes. `changed` cannot return an error, because
             // `peer` keeps the watch sender alive.
-            _ = target.changed() => {}
+            _ = target.changed() => None,
+        };
+        backoff.reset_if_stable();
+        if ended == Some(CloseReason::KeyChanged) {
+            // The stream reconnects only because a cluster key changed. Leave its send queue open, so that new
+            // messages wait for the next connection.
+            continue;
         }
         close(&local, &peer, stream_kind);
         let latest = target.borrow_and_update().clone();
@@ -190,14 +190,8 @@ async fn connect_once(
     match dial_peer(local, peer, stream_kind, address).await {
         Ok((stream, remote)) => {
             peer.open(stream_kind);
-            let connected_at = Instant::now();
-            let ended = drive_connection(local, peer, stream_kind, stream, &remote).await;
-            // Reset the backoff only after a stable connection, so that a flapping peer is not redialed in a
-            // tight loop.
-            if connected_at.elapsed() > backoff.max {
-                backoff.reset();
-            }
-            Some(ended)
+            backoff.connected_at = Some(Instant::now());
+            Some(drive_connection(local, peer, stream_kind, stream, &remote).await)
         }
         Err(error) => {
             if !peer.is_pinged {
@@ -329,6 +323,8 @@ struct Backoff {
     initial: Duration,
     max: Duration,
     next: Duration,
+    /// When the current connection was established.
+    connected_at: Option<Instant>,
 }
 
 impl Backoff {
@@ -337,6 +333,7 @@ impl Backoff {
             initial,
             max,
             next: initial,
+            connected_at: None,
         }
     }
 
@@ -348,6 +345,14 @@ impl Backoff {
 
     fn reset(&mut self) {
         self.next = self.initial;
+    }
+
+    /// Call this when an attempt has ended. Only a stable connection resets the delay, so that a flapping peer is not
+    /// redialed in a tight loop.
+    fn reset_if_stable(&mut self) {
+        if self.connected_at.take().is_some_and(|at| at.elapsed() > self.max) {
+            self.reset();
+        }
     }
 }
 

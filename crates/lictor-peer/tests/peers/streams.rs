@@ -10,6 +10,9 @@ use lictor_peer::{
     Security,
 };
 use lictor_proto::RaftId;
+use tokio::io::{copy, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
 
 use crate::test_server::{ECHO, HandlerEvent, TEST_TIMEOUT, TestServer, TestServerConfig};
 
@@ -220,4 +223,49 @@ async fn server_that_connects_before_it_is_a_member_is_treated_as_one_afterwards
     a.peers.send_raft(b.id, true, "vote".into()).unwrap();
     assert_eq!(b.raft_message().await, (a.id, "vote".into()));
     assert!(b.peers.health_of(a.id).unwrap().last_contact.is_some());
+}
+
+/// A Raft stream that returned a second after the RPC stream would cause an election.
+#[tokio::test]
+async fn backoff_of_raft_streams_does_not_grow_with_each_ping_timeout() {
+    /// From this round on, a growing backoff would delay the Raft streams by at least 150 ms more than the RPC stream.
+    const ROUNDS_MIN: usize = 5;
+    let millis = Duration::from_millis;
+    let limits = Limits {
+        ping_interval: millis(50),
+        ping_timeout: millis(700),
+        backoff: (millis(100), millis(500)),
+        ..Limits::default()
+    };
+    let config = TestServerConfig {
+        limits,
+        ..TestServerConfig::new(1)
+    };
+    let (a, b) = (config.start().await, TestServerConfig::new(2).start().await);
+    let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    a.peers
+        .set_address(b.id, &relay.local_addr().unwrap().to_string());
+
+    // Each round has the three streams. The relay passes responses only for a while, so pings then time out.
+    let accept = async || {
+        let (mut inbound, _) = relay.accept().await.unwrap();
+        let mut outbound = TcpStream::connect(b.address).await.unwrap();
+        tokio::spawn(async move {
+            let _ = timeout(millis(300), copy_bidirectional(&mut inbound, &mut outbound)).await;
+            copy(&mut inbound, &mut outbound).await
+        });
+        Instant::now()
+    };
+    let prompt_round = async {
+        for round in 1.. {
+            let [first, _, last] = [accept().await, accept().await, accept().await];
+            if round >= ROUNDS_MIN && last - first < millis(100) {
+                break;
+            }
+        }
+    };
+
+    timeout(TEST_TIMEOUT, prompt_round)
+        .await
+        .expect("all streams should reconnect together");
 }
