@@ -228,8 +228,8 @@ async fn server_that_connects_before_it_is_a_member_is_treated_as_one_afterwards
 /// A Raft stream that returned a second after the RPC stream would cause an election.
 #[tokio::test]
 async fn backoff_of_raft_streams_does_not_grow_with_each_ping_timeout() {
-    /// From this round on, a growing backoff would delay the Raft streams by at least 150 ms more than the RPC stream.
-    const ROUNDS_MIN: usize = 5;
+    /// After these four rounds, a growing backoff would delay the Raft streams by at least 150 ms more than the RPC stream.
+    const EARLY_CONNECTIONS: usize = 12;
     let millis = Duration::from_millis;
     let limits = Limits {
         ping_interval: millis(50),
@@ -256,16 +256,21 @@ async fn backoff_of_raft_streams_does_not_grow_with_each_ping_timeout() {
         });
         Instant::now()
     };
-    let prompt_round = async {
-        for round in 1.. {
-            let [first, _, last] = [accept().await, accept().await, accept().await];
-            if round >= ROUNDS_MIN && last - first < millis(100) {
-                break;
-            }
+    let two_prompt_rounds = async {
+        let mut accepted_at = Vec::new();
+        let is_prompt = |round: &&[Instant]| round[2] - round[0] < millis(100);
+        while accepted_at
+            .windows(3)
+            .skip(EARLY_CONNECTIONS)
+            .filter(is_prompt)
+            .count()
+            < 2
+        {
+            accepted_at.push(accept().await);
         }
     };
 
-    timeout(TEST_TIMEOUT, prompt_round)
+    timeout(TEST_TIMEOUT, two_prompt_rounds)
         .await
         .expect("all streams should reconnect together");
 }
