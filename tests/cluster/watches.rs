@@ -11,6 +11,7 @@ use lictor_tests::{Cluster, Response, Server, ServerOptions, binary, skip, wait_
 use rustix::process::Signal;
 use serde_json::json;
 
+use crate::single_faults::{SERVERS, with_stallable_disks};
 use crate::{TIMEOUT, with_cluster};
 
 /// The requests that return positions and change lists.
@@ -574,5 +575,32 @@ fn streams_whose_key_and_query_spell_the_same_text_get_their_own_events() -> Res
             put(server, "app/keys", value)?;
         }
         Ok(())
+    })
+}
+
+/// If the stream stayed with the former leader, and that server were cut off, the client would miss changes for seconds.
+#[test]
+fn stream_that_a_lagging_follower_has_forwarded_ends_when_the_leader_changes() -> Result<()> {
+    with_stallable_disks(Cluster::new(3, 3)?, |shim, cluster| {
+        let leader = cluster.await_leader(&SERVERS)?;
+        let [stalled, successor] = [1, 2].map(|offset| (leader + offset) % SERVERS.len());
+        shim.set(&stalled.to_string(), true)?;
+        put(cluster.server(leader), "k", "new")?;
+        // The follower cannot apply the write, so only the leader can send this event.
+        let mut events = Events::open(cluster.server(stalled), "/v1/kv/k", "")?;
+        events.event_with("bmV3")?;
+        shim.set(&stalled.to_string(), false)?;
+        cluster.await_convergence(&SERVERS)?;
+
+        let successor_server = cluster.server(successor);
+        let agent = successor_server.get("/v1/agent/self")?.json()?;
+        let id = agent["Config"]["NodeID"].as_str().context("no node ID")?;
+        wait_until("the leader to change", TIMEOUT, || {
+            let target = format!("/v1/operator/raft/transfer-leader?id={id}");
+            successor_server.client().request("POST", &target, &[], b"")?;
+            Ok((cluster.await_leader(&SERVERS)? == successor).then_some(()))
+        })?;
+
+        events.event_with("event: error").map(drop)
     })
 }

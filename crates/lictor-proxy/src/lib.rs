@@ -141,7 +141,7 @@ impl Proxy {
             && let Some(permit) = self.pool.try_acquire(class)
         {
             match self.try_read(permit, request, Duration::ZERO).await {
-                Ok(response) => return Ok(box_body(response, guard)),
+                Ok((response, _)) => return Ok(box_body(response, guard)),
                 Err(conn_error) => self.before_retry(conn_error, arrived + hold_timeout()).await?,
             }
         }
@@ -157,7 +157,7 @@ impl Proxy {
         guard: Guard,
     ) -> Result<Response<Body>, ForwardError> {
         let deadline = ReadDeadline::new(request, arrived);
-        let response = tokio::select! {
+        let (response, server) = tokio::select! {
             biased;
             response = self.retry_read(class, request, arrived) => response?,
             reason = deadline.passed(&self.destination, &self.pool) => return Err(ForwardError::Failed(reason)),
@@ -170,7 +170,13 @@ impl Proxy {
             return Ok(box_body(response, guard));
         }
         let destination = self.destination.clone();
-        let end = Box::pin(async move { deadline.leader_lost(&destination).await });
+        let end = Box::pin(async move {
+            tokio::select! {
+                () = deadline.leader_lost(&destination) => {}
+                // The former server may be cut off from the cluster. Its stream would then fall silent while keys change.
+                () = replaced(&destination, server) => {}
+            }
+        });
         Ok(response.map(|body| EventStreamBody::new(body.holding(guard), end).boxed_unsync()))
     }
 
@@ -179,7 +185,7 @@ impl Proxy {
         class: RequestClass,
         request: &ForwardedRequest,
         arrived: Instant,
-    ) -> Result<Response<UpstreamBody>, ForwardError> {
+    ) -> Result<(Response<UpstreamBody>, RaftId), ForwardError> {
         // A blocking query that is repeated has spent its time on a server, not looking for one.
         let started = if class == RequestClass::Blocking {
             Instant::now()
@@ -226,7 +232,7 @@ impl Proxy {
         &self,
         request: &ForwardedRequest,
         sent: Instant,
-    ) -> Result<Response<UpstreamBody>, ConnectionError> {
+    ) -> Result<(Response<UpstreamBody>, RaftId), ConnectionError> {
         attempt_late(request, sent).await;
         let Some(permit) = self.pool.try_acquire(RequestClass::Blocking) else {
             return std::future::pending().await;
@@ -250,14 +256,14 @@ impl Proxy {
         Ok(())
     }
 
-    /// Sends a read once. `waited` is the time since it arrived at this agent. The attempt fails if the agent
-    /// switches servers, because the previous server is then unreachable or cut off from the leader.
+    /// Sends a read once, and returns the response with its server. `waited` is the time since the read arrived at this agent.
+    /// The attempt fails if the agent switches servers, because the previous server is then unreachable or cut off from the leader.
     async fn try_read(
         &self,
         permit: StreamPermit,
         request: &ForwardedRequest,
         waited: Duration,
-    ) -> Result<Response<UpstreamBody>, ConnectionError> {
+    ) -> Result<(Response<UpstreamBody>, RaftId), ConnectionError> {
         let server = permit.server();
         let conn_error = |reason| ConnectionError {
             reason,
@@ -273,10 +279,22 @@ impl Proxy {
                 Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
                     Err(conn_error("the server is shutting down".to_owned()))
                 }
-                response => response.map_err(|error| conn_error(error.to_string())),
+                Ok(response) => Ok((response, server)),
+                Err(error) => Err(conn_error(error.to_string())),
             },
             () = self.destination.changed(server) => Err(conn_error("lost connection to the server".to_owned())),
         }
+    }
+}
+
+/// Waits until another server has taken the place of `server`. A brief outage without any server does not count.
+async fn replaced(destination: &Destination, server: RaftId) {
+    loop {
+        destination.changed(server).await;
+        if destination.server().is_some_and(|current| current != server) {
+            return;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
