@@ -257,7 +257,7 @@ impl Proxy {
     }
 
     /// Sends a read once, and returns the response with its server. `waited` is the time since the read arrived at this agent.
-    /// The attempt fails if the agent switches servers, because the previous server is then unreachable or cut off from the leader.
+    /// The attempt fails if the agent switches servers, because the previous one is then unreachable or has no leader.
     async fn try_read(
         &self,
         permit: StreamPermit,
