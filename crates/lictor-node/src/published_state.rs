@@ -265,8 +265,9 @@ impl Replica {
     /// Waits until [`Self::leader`] differs from `known`.
     pub(crate) async fn leader_changed(&self, known: Option<RaftId>) {
         let mut roles = self.raft_status.subscribe_role();
-        // The wait fails only if the sender was dropped together with the `Node`.
-        let _ = roles.wait_for(|_| self.leader() != known).await;
+        // `wait_for` would hold the role's read lock while `leader` takes it again. If the Raft thread began to set the role
+        // in between, both would wait forever. The wait fails only if the sender was dropped together with the `Node`.
+        while self.leader() == known && roles.changed().await.is_ok() {}
     }
 
     /// Transfers leadership away whenever this server has it. Runs while the apply stage is blocked on a load,
