@@ -294,3 +294,42 @@ impl Replica {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::sync::mpsc;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn waiting_for_another_leader_does_not_deadlock_with_a_change_of_role() {
+        const WAITS: usize = 200_000;
+        let replica = Replica::for_test();
+        let is_done = Arc::new(AtomicBool::new(false));
+        let (done, finished) = mpsc::channel();
+        // The threads are not joined, so that a deadlock fails the test instead of hanging it.
+        std::thread::spawn({
+            let (replica, is_done) = (Arc::clone(&replica), Arc::clone(&is_done));
+            move || {
+                while !is_done.load(Ordering::Relaxed) {
+                    replica.raft_status.set_role(Role::Follower(RaftId(2)));
+                    replica.raft_status.set_role(Role::NoLeader);
+                }
+            }
+        });
+
+        std::thread::spawn(move || {
+            for _ in 0..WAITS {
+                let _ = replica.leader_changed(None).now_or_never();
+            }
+            let _ = done.send(());
+        });
+
+        let outcome = finished.recv_timeout(Duration::from_secs(60));
+        is_done.store(true, Ordering::Relaxed);
+        assert_eq!(outcome, Ok(()), "the waiter and the Raft thread block each other");
+    }
+}
