@@ -217,7 +217,7 @@ fn servers_full_of_api_clients_accept_the_agents_and_the_return_of_a_failed_serv
     })
 }
 
-fn upstream_of_only_agent(cluster: &Cluster) -> Result<usize> {
+pub(crate) fn upstream_of_only_agent(cluster: &Cluster) -> Result<usize> {
     wait_until("one heartbeat connection", TIMEOUT, || {
         let counts = cluster
             .all()

@@ -11,6 +11,7 @@ use lictor_tests::{Cluster, Response, Server, ServerOptions, binary, skip, wait_
 use rustix::process::Signal;
 use serde_json::json;
 
+use crate::fleet::upstream_of_only_agent;
 use crate::single_faults::{SERVERS, with_stallable_disks};
 use crate::{TIMEOUT, with_cluster};
 
@@ -578,12 +579,12 @@ fn streams_whose_key_and_query_spell_the_same_text_get_their_own_events() -> Res
     })
 }
 
-/// If the stream stayed with the former leader, and that server were cut off, the client would miss changes for seconds.
-#[test]
-fn stream_that_a_lagging_follower_has_forwarded_ends_when_the_leader_changes() -> Result<()> {
+/// Has a follower forward a stream while it lags, and expects the stream to end when the leadership moves. `successor` selects
+/// the next leader by its distance from the current one, where 1 is that follower.
+fn expect_forwarded_stream_to_end_under_another_leader(successor: usize) -> Result<()> {
     with_stallable_disks(Cluster::new(3, 3)?, |shim, cluster| {
         let leader = cluster.await_leader(&SERVERS)?;
-        let [stalled, successor] = [1, 2].map(|offset| (leader + offset) % SERVERS.len());
+        let [stalled, successor] = [1, successor].map(|offset| (leader + offset) % SERVERS.len());
         shim.set(&stalled.to_string(), true)?;
         put(cluster.server(leader), "k", "new")?;
         // The follower cannot apply the write, so only the leader can send this event.
@@ -602,5 +603,35 @@ fn stream_that_a_lagging_follower_has_forwarded_ends_when_the_leader_changes() -
         })?;
 
         events.event_with("event: error").map(drop)
+    })
+}
+
+/// If the stream stayed with the former leader, and that server were cut off, the client would miss changes for seconds.
+#[test]
+fn stream_that_a_lagging_follower_has_forwarded_ends_when_the_leader_changes() -> Result<()> {
+    expect_forwarded_stream_to_end_under_another_leader(2)
+}
+
+#[test]
+fn stream_that_a_lagging_follower_has_forwarded_ends_when_that_follower_leads() -> Result<()> {
+    expect_forwarded_stream_to_end_under_another_leader(1)
+}
+
+/// A stale stream is served from the lagging server's own state, and would miss every change until the disk recovers.
+#[test]
+fn stream_ends_when_its_client_agent_leaves_a_lagging_server() -> Result<()> {
+    with_stallable_disks(Cluster::new(3, 3)?, |shim, cluster| {
+        let agent = cluster.start_client_agent("web-1")?;
+        put(&agent, "k", "old")?;
+        let upstream = upstream_of_only_agent(cluster)?;
+        let mut events = Events::open(&agent, "/v1/kv/k?stale", "")?;
+        events.event_with("b2xk")?;
+
+        shim.set(&upstream.to_string(), true)?;
+        put(&agent, "other", "1")?;
+
+        let ended = events.event_with("event: error");
+        shim.set(&upstream.to_string(), false)?;
+        ended.map(drop)
     })
 }

@@ -8,7 +8,8 @@
 //!
 //! Every request has its own upstream request, so a response is never older than its request.
 //! A request that is sent late or again carries the time that has already passed, and the server deducts it
-//! from `?wait`. Event streams, and writes that cannot be repeated, stay with their server for as long as it is reachable.
+//! from `?wait`. Writes that cannot be repeated stay with their server for as long as it is reachable. An event stream
+//! ends when another server takes the place of its own.
 //!
 //! API clients do not block each other, because each [`RequestClass`] has its own connections.
 //! When an API client disconnects,
@@ -174,7 +175,7 @@ impl Proxy {
             tokio::select! {
                 () = deadline.leader_lost(&destination) => {}
                 // The former server may be cut off from the cluster. Its stream would then fall silent while keys change.
-                () = replaced(&destination, server) => {}
+                () = destination.replaced(server) => {}
             }
         });
         Ok(response.map(|body| EventStreamBody::new(body.holding(guard), end).boxed_unsync()))
@@ -284,17 +285,6 @@ impl Proxy {
             },
             () = self.destination.changed(server) => Err(conn_error("lost connection to the server".to_owned())),
         }
-    }
-}
-
-/// Waits until another server has taken the place of `server`. A brief outage without any server does not count.
-async fn replaced(destination: &Destination, server: RaftId) {
-    loop {
-        destination.changed(server).await;
-        if destination.server().is_some_and(|current| current != server) {
-            return;
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

@@ -58,6 +58,15 @@ impl Destination {
         }
     }
 
+    /// Waits until another server has taken the place of `known`, or this server has become the leader itself. Unlike
+    /// [`Self::changed`], it keeps waiting while there is no server.
+    pub async fn replaced(&self, known: RaftId) {
+        match &self.0 {
+            Target::Upstream(upstream) => upstream.server_replaced(known).await,
+            Target::Leader(leader) => leader.replaced(known).await,
+        }
+    }
+
     /// Waits until this process has had no contact with a leader for about seven seconds. Returns immediately while that is so.
     pub async fn leader_contact_lost(&self) {
         match &self.0 {
@@ -168,6 +177,18 @@ impl Leader {
                 _ = roles.changed() => {}
                 // A new leader's choice also depends on the links, which notify nobody.
                 () = tokio::time::sleep(Duration::from_secs(1)), if self.replica.raft_status.is_serving() => {}
+            }
+        }
+    }
+
+    async fn replaced(&self, known: RaftId) {
+        let mut probers = self.replica.lag.prober.subscribe();
+        let mut roles = self.replica.raft_status.subscribe_role();
+        while self.replica.time_since_probe().is_some() && self.server() == Some(known) {
+            // Neither wait can fail, because `self` keeps the senders.
+            tokio::select! {
+                _ = probers.changed() => {}
+                _ = roles.changed() => {}
             }
         }
     }

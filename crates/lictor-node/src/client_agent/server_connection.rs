@@ -264,6 +264,14 @@ impl Upstream {
         let _ = current.wait_for(|current| *current != Some(known)).await;
     }
 
+    /// Waits until this client agent has an upstream server other than `known`.
+    pub(crate) async fn server_replaced(&self, known: RaftId) {
+        let mut current = self.current.subscribe();
+        let is_another = |current: &Option<RaftId>| current.is_some_and(|server| server != known);
+        // The wait fails only if the sender was dropped together with the `Node`.
+        let _ = current.wait_for(is_another).await;
+    }
+
     /// Returns a number that rises whenever this client agent learns that the servers' state may have been replaced.
     pub(crate) fn state_generation(&self) -> u64 {
         self.local_node.lock().generation
