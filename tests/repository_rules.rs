@@ -241,6 +241,7 @@ const NODE_MODULES: &[&str] = &[
     "state_hash_check",
     "snapshot",
     "membership",
+    "federation",
     "keyring",
     "member_settings",
     "event_broadcast",

@@ -72,10 +72,15 @@ fn hcl(text: &str) -> ServerOptions {
 
 /// Runs `dig`, and returns the sorted answers as `TTL DATA`, or else the response code.
 fn dig(port: u16, arguments: &str) -> Result<String> {
+    dig_at(Ipv4Addr::LOCALHOST, port, arguments)
+}
+
+/// Like [`dig`], for an agent at any address.
+pub(crate) fn dig_at(address: Ipv4Addr, port: u16, arguments: &str) -> Result<String> {
     let output = Command::new("dig")
         .args([
             "-r",
-            "@127.0.0.1",
+            &format!("@{address}"),
             "-p",
             &port.to_string(),
             "+tries=1",

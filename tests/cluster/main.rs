@@ -17,6 +17,7 @@ mod client_agents;
 mod clock_skew;
 mod corruption;
 mod crash_and_disk_faults;
+mod datacenters;
 mod degraded_clusters;
 mod discovery;
 mod discovery_outages;

@@ -43,7 +43,12 @@ impl TestCa {
 
     /// Issues the next certificate for `role` (`server` or `client`) and returns the HCL that uses it.
     pub(crate) fn issue_for(&self, role: &str, number: usize) -> Result<String> {
-        self.tls(&["cert", "create", &format!("-{role}")])?;
+        self.issue_in("dc1", role, number)
+    }
+
+    /// Like [`Self::issue_for`], for any datacenter.
+    pub(crate) fn issue_in(&self, datacenter: &str, role: &str, number: usize) -> Result<String> {
+        self.tls(&["cert", "create", &format!("-{role}"), "-dc", datacenter])?;
         let file = |name: String| -> Result<PathBuf> {
             let path = self.0.path().join(name);
             ensure!(path.exists(), "{} is missing", path.display());
@@ -51,8 +56,8 @@ impl TestCa {
         };
         Ok(hcl(
             &file("consul-agent-ca.pem".to_owned())?,
-            &file(format!("dc1-{role}-consul-{number}.pem"))?,
-            &file(format!("dc1-{role}-consul-{number}-key.pem"))?,
+            &file(format!("{datacenter}-{role}-consul-{number}.pem"))?,
+            &file(format!("{datacenter}-{role}-consul-{number}-key.pem"))?,
         ))
     }
 }

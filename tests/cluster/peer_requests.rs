@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use crate::TIMEOUT;
 use crate::bootstrap::await_log_line;
+use crate::mutual_tls::TestCa;
 use crate::node_ownership::node_state;
 use crate::test_peer::{AGENT_CERTIFICATE, AGENT_LEAVE, FixedReply, TestPeer, identity};
 use crate::tls_settings::{ENCRYPT, STRONG, await_root, files, fixture, run};
@@ -117,17 +118,7 @@ fn served(server: &Server, peer: &TestPeer, enrolls: bool) -> Result<BTreeSet<St
                 .map(|_| format!("Stream {kind}")),
         );
     }
-    // The log is in order, so this line follows all refusals.
-    server.get(&format!("/v1/kv/end-of-{name}"))?;
-    await_log_line(server, &[&format!("end-of-{name}")])?;
-    let log = server.log();
-    for line in log
-        .lines()
-        .filter(|line| line.contains("refused peer request") && line.contains(name))
-    {
-        let (_, request) = line.split_once("channel=").context("the line has no channel")?;
-        delivered.remove(&request.replace("Rpc", "RPC").replace("kind=", ""));
-    }
+    remove_refused(server, name, &mut delivered)?;
 
     // The transport opens both Raft streams by itself.
     let _runtime = peer.runtime.enter();
@@ -152,6 +143,99 @@ fn served(server: &Server, peer: &TestPeer, enrolls: bool) -> Result<BTreeSet<St
     })?;
     peer.peers.remove(peer.server);
     Ok(delivered)
+}
+
+/// Removes the requests that the server has logged as refused for the peer `name`.
+fn remove_refused(server: &Server, name: &str, delivered: &mut BTreeSet<String>) -> Result<()> {
+    // The log is in order, so this line follows all refusals.
+    let marker = format!("end-of-{}", Uuid::new_v4());
+    server.get(&format!("/v1/kv/{marker}"))?;
+    await_log_line(server, &[&marker])?;
+    let log = server.log();
+    for line in log
+        .lines()
+        .filter(|line| line.contains("refused peer request") && line.contains(name))
+    {
+        let (_, request) = line.split_once("channel=").context("the line has no channel")?;
+        delivered.remove(&request.replace("Rpc", "RPC").replace("kind=", ""));
+    }
+    Ok(())
+}
+
+#[test]
+fn server_of_another_datacenter_is_served_the_requests_in_the_manual() -> Result<()> {
+    let ca = TestCa::new()?;
+    let hcl = format!("{}\nlog_level = \"debug\"", ca.issue(0)?);
+    ca.issue_in("dc2", "server", 0)?;
+    let read = |name: &str| fs::read(ca.0.path().join(name));
+    let policy = TlsPolicy {
+        verify_outgoing: true,
+        ..TlsPolicy::default()
+    };
+    let (certificate, key) = (
+        read("dc2-server-consul-0.pem")?,
+        read("dc2-server-consul-0-key.pem")?,
+    );
+    let certificates = Certificates::new(
+        policy,
+        Some(&read("consul-agent-ca.pem")?),
+        Some((&certificate, &key)),
+    )?;
+    let security = Security::plaintext().with_certificates(certificates);
+    run(Cluster::new(1, 1)?.with_hcl(&hcl), |cluster| {
+        cluster.start()?;
+        let (server, name) = (cluster.server(0), "test-foreign");
+        let address = join_address(server.node_config());
+        let foreign = Identity {
+            datacenter: "dc2".to_owned(),
+            ..identity(name)?
+        };
+        let peer = TestPeer::new(foreign, security.clone(), Arc::<FixedReply>::default())?;
+        peer.peers.set_cluster(ClusterId(Uuid::new_v4()));
+        let (mut delivered, deadline) = (BTreeSet::new(), std::time::Instant::now() + TIMEOUT);
+        peer.runtime.block_on(async {
+            let connection = peer.peers.connect_wan(&address).await?;
+            for kind in 0..KINDS_END {
+                connection.call(kind, MALFORMED.into(), deadline).await?;
+                let mut stream = peer.peers.open_wan_stream(&address, kind).await?.1.into_raw();
+                // The server may already have closed the stream.
+                let _ = stream.shutdown().await;
+                let _ = tokio::time::timeout(TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink()))
+                    .await?;
+                delivered.extend([format!("RPC {kind}"), format!("Stream {kind}")]);
+            }
+            anyhow::Ok(())
+        })?;
+        remove_refused(server, name, &mut delivered)?;
+        ensure!(delivered == documented(4)?, "{delivered:?}");
+
+        // The streams of a datacenter's own members are closed to it, whichever datacenter and cluster it claims.
+        let cluster_id = peer
+            .runtime
+            .block_on(peer.peers.connect_wan(&address))?
+            .remote()
+            .cluster;
+        for datacenter in ["dc1", "dc2"] {
+            let claimed = Identity {
+                datacenter: datacenter.to_owned(),
+                ..identity(name)?
+            };
+            let peer = TestPeer::new(claimed, security.clone(), Arc::<FixedReply>::default())?;
+            peer.peers
+                .set_cluster(cluster_id.context("the server has no cluster")?);
+            let call = peer.runtime.block_on(peer.peers.call_address(
+                &address,
+                AGENT_LEAVE,
+                MALFORMED.into(),
+                deadline,
+            ));
+            ensure!(
+                call.is_err_and(|error| error.to_string().contains("part of wrong datacenter")),
+                "{datacenter}"
+            );
+        }
+        Ok(())
+    })
 }
 
 #[test]

@@ -27,6 +27,7 @@ pub(crate) const AGENT_LEAVE: u16 = 63;
 pub(crate) const AGENT_TUNNEL: u16 = 65;
 pub(crate) const KEYRING: u16 = 80;
 pub(crate) const AGENT_CERTIFICATE: u16 = 86;
+const WAN_TUNNEL: u16 = 101;
 
 pub(crate) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
@@ -132,17 +133,52 @@ impl TestPeer {
         let tunnel = self
             .open(AGENT_TUNNEL)?
             .context("the server refused the tunnel")?;
+        Ok(self.exchange(tunnel, method, path, &[], body)?.0)
+    }
+
+    /// Sends an HTTP request as a server of another datacenter, and returns the status and the body of its response.
+    pub(crate) fn forward_from_datacenter(
+        &self,
+        server: &Server,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> Result<(u16, String)> {
+        let address = lictor_tests::wan_address(server.node_config());
+        let (_, stream) = self
+            .runtime
+            .block_on(self.peers.open_wan_stream(&address, WAN_TUNNEL))?;
+        self.exchange(stream.into_raw(), method, path, headers, body)
+    }
+
+    fn exchange(
+        &self,
+        tunnel: RawStream,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> Result<(u16, String)> {
         let request = http::Request::builder()
             .method(method)
-            .uri(format!("http://server{path}"))
-            .body(())?;
+            .uri(format!("http://server{path}"));
+        let request = (headers
+            .iter()
+            .fold(request, |request, (name, value)| request.header(*name, *value)))
+        .body(())?;
         let exchange = async {
             let (client, connection) = h2::client::handshake(tunnel).await?;
             tokio::spawn(connection);
             let (response, mut upload) = client.ready().await?.send_request(request, false)?;
             // The server may already have responded, and closed the stream.
             let _ = upload.send_data(body.to_owned().into(), true);
-            Ok(response.await?.status().as_u16())
+            let (head, mut body) = response.await?.into_parts();
+            let first_chunk = body.data().await.and_then(Result::ok).unwrap_or_default();
+            Ok((
+                head.status.as_u16(),
+                String::from_utf8_lossy(&first_chunk).into_owned(),
+            ))
         };
         self.runtime
             .block_on(async { tokio::time::timeout(TIMEOUT, exchange).await? })

@@ -34,7 +34,8 @@ impl SnapshotContents {
     pub fn min_cluster_version(&self) -> u32 {
         let versions = self.state.services().map(|service| service.min_cluster_version());
         let nodes = self.state.nodes().map(|node| node.min_cluster_version());
-        versions.chain(nodes).max().unwrap_or(0)
+        let sessions = self.state.sessions().map(|session| session.min_cluster_version());
+        versions.chain(nodes).chain(sessions).max().unwrap_or(0)
     }
 }
 

@@ -10,6 +10,7 @@
 //! [`ResolvedToken`], stores new tokens, and maps this crate's errors to HTTP statuses. This crate reads the
 //! replicated state but never writes to it.
 
+mod foreign_token;
 mod method;
 mod name_validation;
 mod resolver;
@@ -19,6 +20,7 @@ mod settings;
 mod token;
 mod token_cache;
 
+pub use foreign_token::stays_in_datacenter;
 pub use method::error::{BindingRuleError, ConfigError, LoginError};
 pub use method::identity::Identity;
 pub use method::{AUTH_METHOD_TYPES, Authenticator};

@@ -467,6 +467,7 @@ pub(crate) struct Ports {
     pub(crate) http: u16,
     pub(crate) dns: u16,
     pub(crate) serf_lan: u16,
+    pub(crate) serf_wan: u16,
     /// The server RPC port, which identifies the server in `/v1/status/leader`.
     pub(crate) server: u16,
 }
@@ -477,6 +478,7 @@ impl Ports {
             http: free_port()?,
             dns: free_port()?,
             serf_lan: free_port()?,
+            serf_wan: free_port()?,
             server: free_port()?,
         })
     }
@@ -499,6 +501,7 @@ fn options(binary: &Binary, mode: ServerMode, dir: &Path, own: Ports, others: &[
             http_port: own.http,
             server_port: own.server,
             serf_lan_port: own.serf_lan,
+            serf_wan_port: own.serf_wan,
             bootstrap_expect: match mode {
                 ServerMode::Durable | ServerMode::WithAcls => 1,
                 ServerMode::InitialMember | ServerMode::TunedMember => 3,

@@ -7,7 +7,7 @@ use crate::error::ConfigError;
 use crate::resolve_settings::{Result, invalid};
 
 /// The settings that may contain templates. Each is a string or a list of strings.
-const KEYS: [&str; 15] = [
+const KEYS: [&str; 18] = [
     "addresses.dns",
     "addresses.http",
     "addresses.https",
@@ -21,8 +21,11 @@ const KEYS: [&str; 15] = [
     "client_addr",
     "recursors",
     "retry_join",
+    "retry_join_wan",
     "serf_lan",
+    "serf_wan",
     "start_join",
+    "start_join_wan",
 ];
 
 /// Replaces each template in `settings` with its result. In a list, each address becomes an element of its own.

@@ -88,6 +88,8 @@ pub struct DnsConfig {
     pub cache_max_age: Duration,
     /// Whether a warning hides an instance.
     pub only_passing: bool,
+    /// Whether results from other datacenters have their WAN addresses, also in the HTTP API.
+    pub translate_wan_addrs: bool,
     /// TTL of node records.
     pub node_ttl: Duration,
     /// TTLs by service name or prefix, in lower case.
@@ -140,6 +142,7 @@ pub(crate) fn resolve_dns(merged: &MergedConfig) -> Result<DnsConfig> {
         use_cache: is_enabled("use_cache"),
         cache_max_age: duration("cache_max_age")?,
         only_passing: is_enabled("only_passing"),
+        translate_wan_addrs: merged.is_enabled("translate_wan_addrs"),
         node_ttl: duration("node_ttl")?,
         service_ttl: service_ttl(merged)?,
         udp_answer_limit: count("udp_answer_limit")?,

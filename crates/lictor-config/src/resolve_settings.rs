@@ -20,15 +20,14 @@ use crate::addr::{
 use crate::error::ConfigError;
 use crate::merged_config::MergedConfig;
 use crate::runtime_config::{
-    AutopilotSettings, DataDir, LogSettings, Ports, RequestSettings, RetryJoin, RuntimeConfig,
+    AutopilotSettings, DataDir, LogSettings, Ports, RequestSettings, RetryJoin, RuntimeConfig, WanSettings,
 };
 use crate::tls;
 use crate::watches::WatchConfig;
 use crate::{acl, audit, cors, dns, log_file_and_socket_owner, storage};
 
-/// Upper bound for the configurable size limits, so that one setting cannot let requests exhaust memory. It
-/// also ensures that a KV value fits in a Raft log entry.
-pub(crate) const VALUE_MAX_BYTES: usize = limits::ENTRY_MAX_BYTES / 2;
+/// Upper bound for the configurable size limits.
+pub(crate) const VALUE_MAX_BYTES: usize = limits::SIZE_SETTING_MAX_BYTES;
 const NODE_META_MAX: usize = 64;
 
 pub(crate) type Result<T> = std::result::Result<T, ConfigError>;
@@ -53,8 +52,7 @@ pub(crate) fn resolve(
     let server = merged.flag("server").unwrap_or(dev);
     let (bootstrap, bootstrap_expect) = bootstrap(&merged, server, dev)?;
     let (bind_addr, advertise_addr) = own_addresses(&merged, dev)?;
-    let ports = ports(&merged)?;
-    let tls = tls::https(&merged)?;
+    let (ports, tls) = (ports(&merged)?, tls::https(&merged)?);
     let datacenter = datacenter(&merged, "datacenter")?.unwrap_or_default();
     let node_name = node_name(merged.text("node_name"))?;
     let peer_tls = tls::internal_rpc(&merged, server, (&node_name, &datacenter), &mut warnings)?;
@@ -102,7 +100,8 @@ pub(crate) fn resolve(
         failure_timeout: failure_timeout(&merged)?,
         reconnect_timeout: reconnect_timeout(&merged, server)?,
         requests: requests(&merged, &mut warnings)?,
-        retry_join: retry_join(&merged, &mut warnings)?,
+        retry_join: retry_join(&merged, "")?,
+        wan: wan(&merged, server, (bind_addr, advertise_addr), &mut warnings)?,
         encrypt: encrypt(&merged)?,
         persist_keyring: !merged.is_enabled("disable_keyring_file"),
         enable_script_checks: merged.is_enabled("enable_script_checks"),
@@ -282,21 +281,48 @@ fn http_listeners(merged: &MergedConfig, port: Option<u16>) -> Result<Vec<Listen
     Ok(http)
 }
 
-fn retry_join(merged: &MergedConfig, warnings: &mut Vec<String>) -> Result<RetryJoin> {
-    let entries = |keys: [&str; 2]| {
-        let entries = keys.into_iter().flat_map(|key| merged.texts(key));
-        entries.filter(|entry| !entry.is_empty()).collect::<Vec<_>>()
-    };
-    if !entries(["retry_join_wan", "start_join_wan"]).is_empty() {
-        let warning = "retry_join_wan has no effect: Lictor does not federate datacenters, so requests for another \
-                       datacenter fail; send them to an agent of that datacenter";
-        warnings.push(warning.to_owned());
-    }
+/// Reads the `retry_` keys that end with `suffix`.
+fn retry_join(merged: &MergedConfig, suffix: &str) -> Result<RetryJoin> {
+    let entries = ["retry_join", "start_join"].map(|key| merged.texts(&format!("{key}{suffix}")));
     Ok(RetryJoin {
-        addresses: entries(["retry_join", "start_join"]),
-        interval: Some(merged.duration("retry_interval")?).filter(|interval| !interval.is_zero()),
-        max: merged.number("retry_max", (0, u32::MAX))?,
+        addresses: entries
+            .into_iter()
+            .flatten()
+            .filter(|entry| !entry.is_empty())
+            .collect(),
+        interval: Some(merged.duration(&format!("retry_interval{suffix}"))?)
+            .filter(|interval| !interval.is_zero()),
+        max: merged.number(&format!("retry_max{suffix}"), (0, u32::MAX))?,
     })
+}
+
+/// Returns the settings of federation, or `None` on a client agent and if `ports.serf_wan` disables it.
+fn wan(
+    merged: &MergedConfig,
+    is_server: bool,
+    (bind, advertise): (IpAddr, IpAddr),
+    warnings: &mut Vec<String>,
+) -> Result<Option<WanSettings>> {
+    let (retry_join, configured) = (retry_join(merged, "_wan")?, port(merged, "ports.serf_wan")?);
+    let is_disabled = configured.is_none() && merged.int("ports.serf_wan").is_some();
+    if !retry_join.addresses.is_empty() && !is_server {
+        warnings.push(
+            "retry_join_wan has no effect on a client agent; only servers connect to other datacenters"
+                .to_owned(),
+        );
+    } else if !retry_join.addresses.is_empty() && is_disabled {
+        warnings.push("retry_join_wan has no effect, because ports.serf_wan disables federation".to_owned());
+    }
+    let bind_addr = address(merged, "serf_wan")?;
+    let settings = WanSettings {
+        bind_addr: bind_addr.unwrap_or(bind),
+        port: configured,
+        advertise_addr: address(merged, "advertise_addr_wan")?
+            .or(bind_addr.filter(|bind| !bind.is_unspecified()))
+            .unwrap_or(advertise),
+        retry_join,
+    };
+    Ok((is_server && !is_disabled).then_some(settings))
 }
 
 fn networks(texts: &[String]) -> Result<Vec<IpNet>> {

@@ -119,6 +119,8 @@ pub struct RuntimeConfig {
     pub requests: RequestSettings,
     /// The addresses to join and the retry policy.
     pub retry_join: RetryJoin,
+    /// The settings of federation, unless this is a client agent or `ports.serf_wan` disables it.
+    pub wan: Option<WanSettings>,
     /// The cluster encryption key in base64.
     pub encrypt: Option<String>,
     /// Whether changes to the keyring of cluster encryption keys are persisted across restarts.
@@ -433,6 +435,19 @@ pub struct RaftKvDemoConfig {
     pub join: Option<HostPort>,
     /// Maximum time to keep retrying the join.
     pub join_timeout: Duration,
+}
+
+/// How a server takes part in a federation of datacenters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WanSettings {
+    /// The IP address that `ports.serf_wan` binds to.
+    pub bind_addr: IpAddr,
+    /// `ports.serf_wan`, if it is configured. The default port may be in use.
+    pub port: Option<u16>,
+    /// The IP address that other datacenters dial.
+    pub advertise_addr: IpAddr,
+    /// The addresses in other datacenters and the retry policy.
+    pub retry_join: RetryJoin,
 }
 
 /// The addresses to join and the retry policy.

@@ -183,7 +183,7 @@ pub(crate) const ROOT: &[Key] = &[
         .flag("advertise", "IP").default_description("`bind_addr`, the only private address, or that of the default route"),
     key("advertise_addr_ipv4", Text, "this node's tagged address `lan_ipv4`").default_description("`advertise_addr`, if it is IPv4"),
     key("advertise_addr_ipv6", Text, "this node's tagged address `lan_ipv6`").default_description("`advertise_addr`, if it is IPv6"),
-    key("advertise_addr_wan", Text, "IP address in the `wan` tagged addresses of this node").flag("advertise-wan", "IP").default_description("`advertise_addr`"),
+    key("advertise_addr_wan", Text, "IP address that other datacenters dial, and in the `wan` tagged addresses").flag("advertise-wan", "IP").default_description("`advertise_addr`"),
     key("advertise_addr_wan_ipv4", Text, "this node's tagged address `wan_ipv4`")
         .default_description("`advertise_addr_wan`, if it is IPv4"),
     key("advertise_addr_wan_ipv6", Text, "this node's tagged address `wan_ipv6`")
@@ -297,13 +297,18 @@ pub(crate) const ROOT: &[Key] = &[
     key("retry_interval", Duration,
         "interval between join attempts while no address responds")
         .flag("retry-interval", "DURATION").default_description("less than a second"),
+    key("retry_interval_wan", Duration, "interval between attempts at an address in `retry_join_wan` that does not respond")
+        .flag("retry-interval-wan", "DURATION").default_description("1 to 5 seconds"),
     key("retry_join", Texts, "addresses, DNS names or `provider=` settings of servers to join at startup; retried until one responds").flag("retry-join", "ADDRESS"),
-    key("retry_join_wan", Texts, "has no effect and causes a warning: Lictor does not federate datacenters").flag("retry-join-wan", "ADDRESS"),
+    key("retry_join_wan", Texts, "addresses, DNS names or `provider=` settings of servers in other datacenters to federate with")
+        .flag("retry-join-wan", "ADDRESS"),
     key("retry_max", Int,
         "maximum number of join attempts before the agent exits with code 1; 0 retries forever")
         .flag("retry-max", "COUNT").default("0"),
+    key("retry_max_wan", Int, "maximum number of attempts at an address in `retry_join_wan`; 0 retries forever")
+        .flag("retry-max-wan", "COUNT").default("0"),
     key("serf_lan", Text, "IP address to bind for `ports.serf_lan`").flag("serf-lan-bind", "IP").default_description("`bind_addr`"),
-    key("serf_wan", Text, "has no effect").flag("serf-wan-bind", "IP"),
+    key("serf_wan", Text, "IP address to bind for `ports.serf_wan`").flag("serf-wan-bind", "IP").default_description("`bind_addr`"),
     key("server", Bool,
         "run as a server instead of a [client agent](../operations/client-agents.md)")
         .flag("server", "").default_description("false; true with `-dev`"),
@@ -335,6 +340,8 @@ pub(crate) const ROOT: &[Key] = &[
         "how long [change lists](extensions.md#change-lists) can report the deletion of a key; the leader's \
          setting applies (Lictor extension)")
         .default("15m"),
+    key("translate_wan_addrs", Bool, "return the `wan` tagged addresses of other datacenters' nodes and services, in HTTP and DNS")
+        .default("false").reloadable(),
     key("ui", Bool, "serve the web UI; deprecated alias of `ui_config.enabled`").flag("ui", "").reloadable(),
     key("ui_config", Object(UI_CONFIG), ""),
     key("ui_content_path", Text, "URL path of the web UI; deprecated alias of `ui_config.content_path`").flag("ui-content-path", "PATH").reloadable(),
@@ -388,8 +395,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored_flag("read_replica", "read-replica", Bool),
     ignored("reap"),
     ignored("reconnect_timeout_wan"),
-    ignored_flag("retry_interval_wan", "retry-interval-wan", Text),
-    ignored_flag("retry_max_wan", "retry-max-wan", Int),
     ignored("rpc"),
     ignored_flag("segment", "segment", Text),
     ignored("segment_limit"),
@@ -402,7 +407,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("sync_coordinate_interval_min"),
     ignored("sync_coordinate_rate_target"),
     ignored("tls_prefer_server_cipher_suites"),
-    ignored("translate_wan_addrs"),
     ignored_flag("ui_dir", "ui-dir", Text),
     ignored("use_streaming_backend"),
     ignored("xds"),
@@ -648,7 +652,8 @@ const PORTS: &[Key] = &[
         "port of the HTTPS API; requires a certificate")
         .flag("https-port", "PORT").default_description("none"),
     key("serf_lan", Int, "port on which other agents join the cluster, as listed in their `retry_join`").flag("serf-lan-port", "PORT").default("8301"),
-    key("serf_wan", Int, "has no effect: nothing listens on this port").flag("serf-wan-port", "PORT"),
+    key("serf_wan", Int, "port on which a server accepts other datacenters; -1 disables federation")
+        .flag("serf-wan-port", "PORT").default_description("8302, if it is free"),
     key("server", Int,
         "server RPC port, used for traffic between agents and shown in `/v1/status/leader`")
         .flag("server-port", "PORT").default("8300"),

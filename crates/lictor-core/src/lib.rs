@@ -25,6 +25,7 @@ mod apply_horizon;
 mod disk_space;
 mod event_and_action;
 mod expiry_timers;
+mod federation;
 mod follower_lag;
 mod membership;
 mod proposal_batcher;
@@ -42,6 +43,14 @@ pub use acl::{AclCheck, AclCheckInputs, AclConfig, DueAclCommand};
 pub use disk_space::DiskUsage;
 pub use event_and_action::{Action, Event, HealthCallback, LeadershipEpoch, ProposeError, Role, StepContext};
 pub use expiry_timers::Timers;
+pub use federation::FEDERATION_CLUSTER_VERSION;
+pub use federation::discovery::{
+    GreetingResult, WAN_TICK, WanContext, WanDiscovery, WanEffect, WanPeer, WanSettings,
+};
+pub use federation::link::{ChosenServer, DatacenterLink, LinkStatus};
+pub use federation::table::{
+    DATACENTERS_MAX, DatacenterRefused, FederationTable, OTHER_CLUSTER_MESSAGE, present_servers,
+};
 pub use follower_lag::FollowerLag;
 pub use membership::agent_heartbeats::{AGENT_ALIVE_WITHIN, AgentHeartbeats, UNREGISTERED_AGENTS_MAX};
 pub use membership::autopilot::{

@@ -103,8 +103,9 @@ impl LookupCache {
         let len_bytes = result.as_ref().map_or(0, |found| estimated_bytes(found));
         let mut entries = self.entries.lock();
         entries.added_bytes += len_bytes;
-        // A prepared query can also fail for its own token or its template.
-        if result.as_ref().is_err_and(|error| !error.is_unavailable())
+        // A prepared query can also fail for its own token or its template, and another datacenter has its own tokens.
+        if lookup.datacenter.is_empty()
+            && result.as_ref().is_err_and(|error| !error.is_unavailable())
             && !matches!(lookup.subject, Some(Subject::PreparedQuery(_)))
         {
             entries.denied_at = Some(Instant::now());
@@ -201,6 +202,7 @@ mod tests {
             node: Arc::default(),
             service: None,
             weight: 1,
+            checks: None,
         });
         found
     }

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use lictor_acl::{Access, Resource};
 use lictor_agent::{TokenKind, Tokens};
-use lictor_auth::{AclSettings, DownPolicy, TokenError, TokenResolver};
+use lictor_auth::{AclSettings, DownPolicy, TokenError, TokenResolver, stays_in_datacenter};
 use lictor_node::{Consistency, Node, ReadError};
 use lictor_proto::go_compat;
 use lictor_proto::v1::dns_lookup::Subject;
-use lictor_proto::v1::{DnsInstance, DnsLookup, DnsLookupReply, NodeRow, ServiceRow};
+use lictor_proto::v1::{CheckRow, DnsInstance, DnsLookup, DnsLookupReply, NodeRow, ServiceRow};
 use lictor_query::{CanRead, ResolveError};
 use lictor_state::{State, WatchScope};
 use prost::Message as _;
@@ -25,6 +25,8 @@ use crate::settings::ttl_secs;
 const FORWARDED_MAX: usize = 1024;
 /// Maximum size of the instances in a response to a client agent. A larger result is truncated to a random subset.
 const REPLY_MAX_BYTES: usize = 1024 * 1024;
+/// The same limit for a failover from another datacenter, whose result may be returned over HTTP.
+const FAILOVER_REPLY_MAX_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of reverse lookups that run at once, and separately of template queries. The former scan the
 /// catalog and the latter compile a regular expression, so they run on blocking threads.
 const EXPENSIVE_MAX: usize = 1;
@@ -45,6 +47,10 @@ pub struct Acl {
 #[derive(Debug, Default)]
 pub(crate) struct Found {
     pub(crate) instances: Vec<Instance>,
+    /// The datacenter of the instances, if it is another one.
+    pub(crate) datacenter: Option<String>,
+    /// The query that is to be executed in other datacenters, because this one has no instance. It comes with its token.
+    failover: Option<Box<(lictor_query::Service, String)>>,
     /// Whether the name has no instances, but a name below it has. NXDOMAIN would deny that name too (RFC 8020).
     pub(crate) has_descendants: bool,
     /// The TTL that a prepared query defines.
@@ -64,6 +70,8 @@ pub(crate) struct Instance {
     pub(crate) service: Option<Arc<ServiceRow>>,
     /// The weight of the SRV record.
     pub(crate) weight: u16,
+    /// Set only for another datacenter's failover, which returns whole rows.
+    pub(crate) checks: Option<Vec<CheckRow>>,
 }
 
 /// The reason why a lookup failed. The client gets SERVFAIL.
@@ -77,6 +85,8 @@ pub(crate) enum LookupError {
     PreparedQuery(ResolveError),
     #[error("no server is reachable")]
     NoServer,
+    #[error("failed to look up the name in another datacenter: {0}")]
+    Datacenter(String),
     #[error("too many DNS lookups are in flight")]
     Busy,
     #[error("the upstream server is starting, or runs a version without DNS")]
@@ -91,7 +101,7 @@ impl LookupError {
         match self {
             Self::Token(_) | Self::PreparedQuery(_) => false,
             Self::Upstream { is_unavailable, .. } => *is_unavailable,
-            Self::Read(_) | Self::NoServer | Self::Busy | Self::Unsupported => true,
+            Self::Read(_) | Self::NoServer | Self::Datacenter(_) | Self::Busy | Self::Unsupported => true,
         }
     }
 }
@@ -105,6 +115,8 @@ pub(crate) struct Catalog {
     tokens: Option<Arc<Tokens>>,
     resolver: Option<TokenResolver>,
     forwarded: Semaphore,
+    /// Limits a client agent's lookups in other datacenters, so that one that is cut off leaves room for local names.
+    forwarded_distant: Semaphore,
     reverse_lookups: Arc<Semaphore>,
     template_queries: Arc<Semaphore>,
 }
@@ -119,6 +131,7 @@ impl Catalog {
             tokens,
             resolver,
             forwarded: Semaphore::new(FORWARDED_MAX),
+            forwarded_distant: Semaphore::new(FORWARDED_MAX / 2),
             reverse_lookups: Arc::new(Semaphore::new(EXPENSIVE_MAX)),
             template_queries: Arc::new(Semaphore::new(EXPENSIVE_MAX)),
         });
@@ -127,10 +140,10 @@ impl Catalog {
         catalog
             .node
             .set_dns_lookup_handler(Box::new(move |agent, lookup| {
-                let (catalog, agent) = (weak.upgrade(), agent.to_owned());
+                let (catalog, agent) = (weak.upgrade(), agent.map(str::to_owned));
                 Box::pin(async move {
                     let reply = match catalog {
-                        Some(catalog) => to_reply(catalog.read(&lookup, &agent).await),
+                        Some(catalog) => to_reply(catalog.lookup_on_server(&lookup, agent.as_deref()).await),
                         None => DnsLookupReply::default(),
                     };
                     reply.encode_to_vec().into()
@@ -171,15 +184,86 @@ impl Catalog {
     /// Executes a lookup for this agent.
     pub(crate) async fn lookup(self: &Arc<Self>, lookup: &DnsLookup) -> Result<Found, LookupError> {
         if !self.node.is_client() {
-            return self.read(lookup, &self.node.identity().node).await;
+            return self
+                .lookup_on_server(lookup, Some(&self.node.identity().node))
+                .await;
         }
         let _permit = self.forwarded.try_acquire().map_err(|_| LookupError::Busy)?;
-        from_reply(
-            self.node
-                .forward_dns_lookup(lookup)
-                .await
-                .ok_or(LookupError::NoServer)?,
-        )
+        if lookup.datacenter.is_empty() {
+            return from_reply(
+                self.node
+                    .forward_dns_lookup(lookup)
+                    .await
+                    .ok_or(LookupError::NoServer)?,
+            );
+        }
+        let _permit = self
+            .forwarded_distant
+            .try_acquire()
+            .map_err(|_| LookupError::Busy)?;
+        let reply = self.node.forward_dns_lookup(&self.leaving(lookup.clone())).await;
+        let found = from_reply(reply.ok_or(LookupError::NoServer)?)?;
+        // A server of release 0.1.0 has looked in its own datacenter, and knows no other.
+        Ok(if found.datacenter.is_some() {
+            found
+        } else {
+            Found::default()
+        })
+    }
+
+    /// Executes a lookup in the datacenter that it names. `agent` is the node that received the query, unless that is in another
+    /// datacenter.
+    async fn lookup_on_server(
+        self: &Arc<Self>,
+        lookup: &DnsLookup,
+        agent: Option<&str>,
+    ) -> Result<Found, LookupError> {
+        if !lookup.datacenter.is_empty() {
+            return Box::pin(self.lookup_in_other_datacenter(lookup)).await;
+        }
+        let mut found = self.read(lookup, agent.unwrap_or_default()).await?;
+        if let Some(failover) = found.failover.take() {
+            let (query, token) = *failover;
+            let lookup = self.leaving(DnsLookup {
+                token,
+                max_stale_ms: lookup.max_stale_ms,
+                ..DnsLookup::default()
+            });
+            let others = self.node.datacenters();
+            let names: Vec<_> = others.iter().map(|other| &**other.name()).collect();
+            let ask = |at: usize, lookup| Arc::clone(&others[at]).lookup(lookup);
+            let result = Box::pin(lictor_query::fail_over(&query, lookup, &names, ask)).await;
+            found.instances = result.instances().map(Instance::of_service).collect();
+            found.has_descendants &= found.instances.is_empty();
+            found.datacenter = result.datacenter;
+        }
+        Ok(found)
+    }
+
+    async fn lookup_in_other_datacenter(&self, lookup: &DnsLookup) -> Result<Found, LookupError> {
+        let Some(datacenter) = self.node.datacenter(&lookup.datacenter) else {
+            // A server that has not received its state yet must not deny that the datacenter exists.
+            self.node.read(Consistency::Stale).await?;
+            return Ok(Found::default());
+        };
+        let reply = datacenter.lookup(self.leaving(lookup.clone())).await;
+        let found = from_reply(reply.map_err(LookupError::Datacenter)?)?;
+        Ok(Found {
+            datacenter: found
+                .datacenter
+                .clone()
+                .or_else(|| Some(lookup.datacenter.clone())),
+            ..found
+        })
+    }
+
+    /// Removes the token of a lookup if it must not leave this datacenter.
+    fn leaving(&self, mut lookup: DnsLookup) -> DnsLookup {
+        if (self.tokens.as_ref()).is_some_and(|tokens| stays_in_datacenter(&self.node, tokens, &lookup.token))
+        {
+            lookup.token.clear();
+        }
+        lookup
     }
 
     /// Executes a lookup in the local state. `agent` is the node that received the query.
@@ -218,7 +302,7 @@ impl Catalog {
                 let is_template = self.node.view().resolve_prepared_query(name)?.is_template;
                 is_template.then_some(&self.template_queries)
             }
-            Subject::Service(_) | Subject::Node(_) => None,
+            Subject::Service(_) | Subject::Node(_) | Subject::ServiceQuery(_) => None,
         }
     }
 
@@ -240,6 +324,11 @@ impl Catalog {
             }
             Some(Subject::Address(address)) => Vec::from_iter(owner_of(&state, address, &can_read)),
             Some(Subject::PreparedQuery(name)) => return self.execute(&state, name, lookup, agent),
+            Some(Subject::ServiceQuery(json)) => {
+                let query = lictor_query::Service::from_json(json).ok_or(LookupError::Unsupported)?;
+                let instances = lictor_query::execute(&state, &query, &can_read);
+                instances.into_iter().map(Instance::with_checks).collect()
+            }
             None => return Err(LookupError::Unsupported),
         };
         let has_descendants = match lookup.subject.as_ref().filter(|_| instances.is_empty()) {
@@ -275,10 +364,11 @@ impl Catalog {
             }
             Err(error) => return Err(LookupError::PreparedQuery(error)),
         };
-        let can_read = self.permissions(match &*definition.token {
+        let token = match &*definition.token {
             "" => &lookup.token,
             token => token,
-        })?;
+        };
+        let can_read = self.permissions(token)?;
         let mut instances = lictor_query::execute(state, &definition.service, &can_read);
         let near = match &*definition.service.near {
             "_agent" => agent,
@@ -289,6 +379,10 @@ impl Catalog {
         };
         let ttl_nanos = go_compat::parse_duration(&definition.dns.ttl).ok();
         Ok(Found {
+            datacenter: None,
+            failover: instances
+                .is_empty()
+                .then(|| Box::new((definition.service.clone(), token.to_owned()))),
             has_descendants: instances.is_empty() && has_query_below(state, name),
             first_is_nearest: lictor_query::put_near_first(&mut instances, near),
             instances: instances.into_iter().map(Instance::of_service).collect(),
@@ -367,6 +461,7 @@ impl Instance {
             node: Arc::clone(node),
             service: None,
             weight: 0,
+            checks: None,
         }
     }
 
@@ -387,21 +482,34 @@ impl Instance {
             node: Arc::clone(node),
             service: Some(Arc::clone(service)),
             weight: u16::try_from(weight).unwrap_or(u16::MAX),
+            checks: None,
         }
     }
 
-    /// Converts the instance for a client agent, without the service's fields that no record contains.
+    fn with_checks(instance: lictor_query::Instance<'_>) -> Self {
+        let checks = Some(instance.checks.iter().copied().cloned().collect());
+        Self {
+            checks,
+            ..Self::of_service(instance)
+        }
+    }
+
+    /// Converts the instance for another agent. Except in a failover, it omits the service's fields that no record contains.
     fn to_message(&self) -> DnsInstance {
         DnsInstance {
             node: Some((*self.node).clone()),
-            service: self.service.as_ref().map(|service| ServiceRow {
-                service: service.service.clone(),
-                address: service.address.clone(),
-                tagged_addresses: service.tagged_addresses.clone(),
-                port: service.port,
-                ..ServiceRow::default()
+            service: self.service.as_ref().map(|service| match self.checks {
+                Some(_) => (**service).clone(),
+                None => ServiceRow {
+                    service: service.service.clone(),
+                    address: service.address.clone(),
+                    tagged_addresses: service.tagged_addresses.clone(),
+                    port: service.port,
+                    ..ServiceRow::default()
+                },
             }),
             weight: self.weight.into(),
+            checks: self.checks.clone().unwrap_or_default(),
         }
     }
 }
@@ -418,9 +526,18 @@ fn to_reply(result: Result<Found, LookupError>) -> DnsLookupReply {
         }
     };
     let mut len_bytes = 0;
+    let is_failover = found
+        .instances
+        .first()
+        .is_some_and(|instance| instance.checks.is_some());
+    let max_bytes = if is_failover {
+        FAILOVER_REPLY_MAX_BYTES
+    } else {
+        REPLY_MAX_BYTES
+    };
     let instances = found.shuffled().into_iter().map(Instance::to_message);
     let instances = instances.take_while(|instance| {
-        let has_capacity = len_bytes < REPLY_MAX_BYTES;
+        let has_capacity = len_bytes < max_bytes;
         len_bytes += instance.encoded_len();
         has_capacity
     });
@@ -429,6 +546,7 @@ fn to_reply(result: Result<Found, LookupError>) -> DnsLookupReply {
         error: String::new(),
         unavailable: false,
         instances: instances.collect(),
+        datacenter: found.datacenter.clone().unwrap_or_default(),
         has_descendants: found.has_descendants,
         ttl_secs: found.ttl_secs,
         token_expires_ns: found.token_expires_ns,
@@ -453,9 +571,12 @@ fn from_reply(reply: DnsLookupReply) -> Result<Found, LookupError> {
         node: Arc::new(instance.node.unwrap_or_default()),
         service: instance.service.map(Arc::new),
         weight: u16::try_from(instance.weight).unwrap_or(u16::MAX),
+        checks: None,
     });
     Ok(Found {
         instances: instances.collect(),
+        datacenter: Some(reply.datacenter).filter(|name| !name.is_empty()),
+        failover: None,
         has_descendants: reply.has_descendants,
         ttl_secs: reply.ttl_secs,
         token_expires_ns: reply.token_expires_ns,

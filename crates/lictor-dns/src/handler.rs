@@ -183,6 +183,10 @@ impl Exchange<'_> {
         };
         if response.code == ResponseCode::NXDomain
             && Subject::is_srv_parent(&question.name, domain, question.query_type, builder.datacenter)
+            && match Subject::parse(&question.name, domain, RecordType::SRV, builder.datacenter) {
+                Subject::Foreign(datacenter, _) => self.is_known(&datacenter).await,
+                _ => true,
+            }
         {
             response.code = ResponseCode::NoError;
         }
@@ -204,22 +208,30 @@ impl Exchange<'_> {
 
     /// Returns the records of a name in the cluster's domain, without following host names.
     async fn records(&self, builder: &RecordBuilder<'_>) -> Result<Response, LookupError> {
-        let service = |name, tag| DnsLookup {
-            subject: Some(dns_lookup::Subject::Service(name)),
-            tag,
-            only_passing: self.settings.only_passing,
-            ..DnsLookup::default()
-        };
-        let subject = Subject::parse(
+        let (datacenter, subject) = Subject::parse(
             builder.owner,
             builder.domain,
             builder.record_type,
             builder.datacenter,
-        );
+        )
+        .split();
+        let lookup_of = |subject| DnsLookup {
+            datacenter: datacenter.clone(),
+            ..lookup_of(subject)
+        };
+        let service = |name, tag| DnsLookup {
+            tag,
+            only_passing: self.settings.only_passing,
+            ..lookup_of(dns_lookup::Subject::Service(name))
+        };
         Ok(match subject {
-            Subject::Service { name, tag } => builder.service(&*self.lookup(service(name, tag)).await?),
+            Subject::Service { name, tag } => {
+                let found = self.lookup(service(name, tag)).await?;
+                builder.located(&found).service(&found)
+            }
             Subject::Node(name) => {
-                builder.node(&*self.lookup(lookup_of(dns_lookup::Subject::Node(name))).await?)
+                let found = self.lookup(lookup_of(dns_lookup::Subject::Node(name))).await?;
+                builder.located(&found).node(&found)
             }
             Subject::PreparedQuery(name) => {
                 let source = self
@@ -230,7 +242,8 @@ impl Exchange<'_> {
                     source_address: source.to_canonical().to_string(),
                     ..lookup_of(dns_lookup::Subject::PreparedQuery(name))
                 };
-                let mut response = builder.service(&*self.lookup(lookup).await?);
+                let found = self.lookup(lookup).await?;
+                let mut response = builder.located(&found).service(&found);
                 response.is_client_specific = response.code == ResponseCode::NoError;
                 response
             }
@@ -246,9 +259,23 @@ impl Exchange<'_> {
                     Err(error) => return Err(error),
                 }
             }
+            Subject::Parent if !datacenter.is_empty() && !self.is_known(&datacenter).await => {
+                Response::with_code(ResponseCode::NXDomain)
+            }
             Subject::Apex | Subject::Parent => Response::default(),
-            Subject::Unknown => Response::with_code(ResponseCode::NXDomain),
+            Subject::Unknown | Subject::Foreign(..) => Response::with_code(ResponseCode::NXDomain),
         })
+    }
+
+    /// Returns whether another datacenter of this name may exist. A lookup in an unknown one succeeds without naming it.
+    async fn is_known(&self, datacenter: &str) -> bool {
+        let lookup = DnsLookup {
+            datacenter: datacenter.to_owned(),
+            ..lookup_of(dns_lookup::Subject::Service(String::new()))
+        };
+        !Box::pin(self.lookup(lookup))
+            .await
+            .is_ok_and(|found| found.datacenter.is_none())
     }
 
     /// Adds the addresses of the SRV targets that are host names.
@@ -408,6 +435,7 @@ impl Exchange<'_> {
             record_type,
             domain,
             datacenter: &self.handler.catalog.node.identity().datacenter,
+            is_translated: false,
             settings: self.settings,
             answers_max: self.request.answers_max(self.settings),
         }

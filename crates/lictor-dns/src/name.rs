@@ -22,11 +22,21 @@ pub(crate) enum Subject {
     PreparedQuery(String),
     /// `HEX.addr`.
     Address(IpAddr),
-    /// A name that has no meaning, or that belongs to another datacenter.
+    /// A service, node, prepared query or parent in the other datacenter with this name.
+    Foreign(String, Box<Subject>),
+    /// A name that has no meaning.
     Unknown,
 }
 
 impl Subject {
+    /// Returns the other datacenter that a name is in, or an empty string, and the name's meaning there.
+    pub(crate) fn split(self) -> (String, Self) {
+        match self {
+            Self::Foreign(datacenter, subject) => (datacenter, *subject),
+            subject => (String::new(), subject),
+        }
+    }
+
     /// Returns whether `name`, which must be in `domain`, has the form `_SERVICE._TAG` of an SRV query or is the parent of
     /// such a name. Any tag may exist, so such a name gets no NXDOMAIN.
     pub(crate) fn is_srv_parent(
@@ -37,7 +47,7 @@ impl Subject {
     ) -> bool {
         let is_service = |name: &Name| {
             matches!(
-                Self::parse(name, domain, RecordType::SRV, datacenter),
+                Self::parse(name, domain, RecordType::SRV, datacenter).split().1,
                 Self::Service { .. }
             )
         };
@@ -45,7 +55,7 @@ impl Subject {
         match underscores {
             // Only a label for the tag may follow, or this is a tag of its own, as in `_a.web.service`.
             1 => matches!(
-                Self::parse(name, domain, RecordType::SRV, datacenter),
+                Self::parse(name, domain, RecordType::SRV, datacenter).split().1,
                 Self::Service { name, tag } if tag.is_empty() && name.starts_with('_')
             ),
             // Other types of queries do not imply `.service`.
@@ -78,15 +88,24 @@ impl Subject {
                 labels.strip_prefix(&["_tcp"]).unwrap_or(&labels),
             ),
         };
-        let is_local = match locality {
-            [] => true,
-            [name] => *name == datacenter,
-            [name, "dc"] => *name == datacenter && kind != "query",
-            _ => false,
+        let named = match locality {
+            [] => Some(datacenter),
+            [name] => Some(*name),
+            [name, "dc"] if kind != "query" => Some(*name),
+            _ => None,
         };
+        match (Self::of_kind(kind, parts), named) {
+            (Self::Address(address), _) => Self::Address(address),
+            (Self::Unknown, _) | (_, None) => Self::Unknown,
+            (subject, Some(name)) if name == datacenter => subject,
+            (subject, Some(name)) => Self::Foreign(name.to_owned(), Box::new(subject)),
+        }
+    }
+
+    /// Interprets the labels before `kind`, such as `service`.
+    fn of_kind(kind: &str, parts: &[&str]) -> Self {
         match (kind, parts) {
             ("addr", [hex]) => decode_address(hex).map_or(Self::Unknown, Self::Address),
-            _ if !is_local => Self::Unknown,
             (_, []) | ("service" | "query", ["_tcp"]) => Self::Parent,
             ("service", [name, tag]) if name.starts_with('_') && tag.starts_with('_') => Self::Service {
                 name: name[1..].to_owned(),

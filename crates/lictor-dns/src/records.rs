@@ -28,6 +28,8 @@ pub(crate) struct RecordBuilder<'a> {
     /// The configured domain that contains `owner`.
     pub(crate) domain: &'a Name,
     pub(crate) datacenter: &'a str,
+    /// Whether instances have their WAN addresses.
+    pub(crate) is_translated: bool,
     pub(crate) settings: &'a Settings,
     /// The number of answers beyond which the response is trimmed. One more is built, to show that it was.
     pub(crate) answers_max: usize,
@@ -48,6 +50,16 @@ enum Address<'a> {
 }
 
 impl RecordBuilder<'_> {
+    /// Returns the builder for the instances of `found`, which may be in another datacenter.
+    pub(crate) fn located<'b>(&'b self, found: &'b Found) -> RecordBuilder<'b> {
+        let datacenter = found.datacenter.as_deref().unwrap_or(self.datacenter);
+        RecordBuilder {
+            datacenter,
+            is_translated: self.settings.translate_wan_addrs && datacenter != self.datacenter,
+            ..*self
+        }
+    }
+
     /// Returns the response for the domain itself. `servers` holds the healthy servers.
     pub(crate) fn apex(&self, servers: &Found) -> Response {
         let mut response = Response::default();
@@ -189,7 +201,10 @@ impl RecordBuilder<'_> {
             let Some(service) = &instance.service else {
                 continue;
             };
-            let Some(port) = or_skip(u16::try_from(service.port).ok(), &service.service) else {
+            let Some(port) = or_skip(
+                u16::try_from(lictor_query::service_for_wan(service, self.is_translated).port).ok(),
+                &service.service,
+            ) else {
                 continue;
             };
             for family in [Family::V4, Family::V6] {
@@ -249,24 +264,29 @@ impl RecordBuilder<'_> {
     /// Returns the service's address or else the node's, each preferring the tagged address of `family`. Returns
     /// `None` if that is an IP address of the other family.
     fn address<'i>(&self, instance: &'i Instance, family: Family) -> Option<Address<'i>> {
-        let tag = match family {
-            Family::V4 => "lan_ipv4",
-            Family::V6 => "lan_ipv6",
-        };
-        let first_set = |tagged: Option<&'i String>, plain: &'i String| {
-            tagged.into_iter().chain([plain]).find(|text| !text.is_empty())
+        let tags: &[&str] = match (family, self.is_translated) {
+            (Family::V4, false) => &["lan_ipv4"],
+            (Family::V6, false) => &["lan_ipv6"],
+            (Family::V4, true) => &["wan_ipv4", "wan"],
+            (Family::V6, true) => &["wan_ipv6", "wan"],
         };
         let of_service = instance.service.as_ref().and_then(|service| {
-            let tagged = service.tagged_addresses.get(tag).map(|tagged| &tagged.address);
+            let tagged = tags
+                .iter()
+                .filter_map(|tag| Some(&service.tagged_addresses.get(*tag)?.address));
             // A service whose address is its own DNS name would be a CNAME to itself.
-            first_set(tagged, &service.address).filter(|text| !name::is_same(text, self.owner))
+            let first_set = tagged.chain([&service.address]).find(|text| !text.is_empty());
+            first_set.filter(|text| !name::is_same(text, self.owner))
         });
         let node = &instance.node;
-        let text = of_service.or_else(|| first_set(node.tagged_addresses.get(tag), &node.address))?;
+        let tagged = tags.iter().filter_map(|tag| node.tagged_addresses.get(*tag));
+        let text = of_service.or_else(|| tagged.chain([&node.address]).find(|text| !text.is_empty()))?;
+        // A resolver without `translate_wan_addrs` would get another address for the node's name.
+        let has_own_name = of_service.is_some() || self.is_translated && *text != node.address;
         match text.parse().map(|ip: IpAddr| ip.to_canonical()) {
             Err(_) => Some(Address::Host(text)),
             Ok(ip) if ip.is_ipv4() != (family == Family::V4) => None,
-            Ok(ip) if of_service.is_some() => Some(Address::Service(ip)),
+            Ok(ip) if has_own_name => Some(Address::Service(ip)),
             Ok(ip) => Some(Address::Node(ip)),
         }
     }

@@ -21,6 +21,8 @@ pub struct Settings {
     pub cache_max_age: Duration,
     /// Whether a check in the warning state hides an instance.
     pub only_passing: bool,
+    /// Whether the instances of other datacenters have their WAN addresses.
+    pub translate_wan_addrs: bool,
     /// TTL of the records of nodes, `addr` names and name servers.
     pub node_ttl: Duration,
     /// TTLs by service name in lower case. A key that ends with `*` is a prefix.

@@ -104,6 +104,7 @@ pub(crate) async fn serve_tunnel<S: Service>(
 ) {
     let Tunnel {
         agent,
+        foreign,
         may_exchange_keys,
         peer,
         mut stream,
@@ -122,9 +123,17 @@ pub(crate) async fn serve_tunnel<S: Service>(
         .max_pending_accept_reset_streams(TUNNEL_STREAMS_MAX as usize)
         .max_local_error_reset_streams(None);
     let caller = Caller::Agent {
-        node: agent,
+        node: (foreign.as_ref()).map_or(Arc::clone(&agent), |(datacenter, _)| {
+            format!("{agent}.{datacenter}").into()
+        }),
         may_exchange_keys,
         peer,
+        foreign: foreign.map(|(datacenter, address)| {
+            Arc::new(crate::ForeignOrigin {
+                datacenter,
+                address: Some(address),
+            })
+        }),
     };
     h2(stream, server, stage, caller, http2).await;
     drop(open);

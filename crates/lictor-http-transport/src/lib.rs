@@ -26,7 +26,7 @@ pub use https_config::HttpsConfig;
 pub use metrics::ConnectionMetrics;
 pub use refusals::{X_EXPECTED, X_LIMIT};
 pub use server::{Limits, Listener, Transport};
-pub use service::{Caller, Service};
+pub use service::{Caller, ForeignOrigin, Service};
 pub use timeouts::RequestProgress;
 pub use unread_body::UnreadBody;
 pub use worker_threads::Workers;

@@ -44,21 +44,47 @@ pub enum Caller {
     Tcp(IpAddr),
     /// A client on a Unix socket.
     Unix,
-    /// A client agent that forwards the request. It has already applied its own HTTP configuration.
+    /// Another agent that forwards the request. It has already applied its own HTTP configuration.
     Agent {
-        /// The agent's node name.
+        /// The node name of the agent that the API client has contacted. In another datacenter, it is `NODE.DATACENTER`.
         node: Arc<str>,
         /// Whether the agent may learn or change the cluster keys.
         may_exchange_keys: bool,
         /// The kind of process that has sent the request. A server that lags forwards requests like a client agent.
         peer: lictor_node::TunnelPeer,
+        /// Set if the request comes from another datacenter, also if a server that lags has passed it on.
+        foreign: Option<Arc<ForeignOrigin>>,
     },
 }
 
+/// The other datacenter from which a request comes.
+#[derive(Debug, Hash)]
+pub struct ForeignOrigin {
+    /// Its name, from the handshake.
+    pub datacenter: Arc<str>,
+    /// The IP address of its server, if that server has sent the request directly.
+    pub address: Option<IpAddr>,
+}
+
 impl Caller {
-    /// Returns whether a client agent has forwarded the request.
+    /// Returns whether another agent has forwarded the request.
     pub fn is_agent(&self) -> bool {
         matches!(self, Self::Agent { .. })
+    }
+
+    /// Returns whether a member of this cluster has admitted the request, so that this server's restrictions on its own HTTP
+    /// clients do not apply.
+    pub fn is_member(&self) -> bool {
+        self.peer()
+            .is_some_and(|peer| peer != lictor_node::TunnelPeer::ForeignServer)
+    }
+
+    /// Returns the other datacenter from which the request comes, if any.
+    pub fn foreign(&self) -> Option<&ForeignOrigin> {
+        match self {
+            Self::Agent { foreign, .. } => foreign.as_deref(),
+            Self::Tcp(_) | Self::Unix => None,
+        }
     }
 
     /// Returns the kind of process that has forwarded the request, if any.

@@ -14,6 +14,8 @@ use tokio::time::timeout;
 #[derive(Debug)]
 pub struct UnreadBody {
     body: Option<Incoming>,
+    /// The whole body, in place of `body`. Boxed to keep other requests small.
+    buffered: Option<Box<Bytes>>,
     /// Whether the client sent `Expect` and is waiting for `100 Continue`. Such a body is not drained,
     /// because reading it would make the client start the upload.
     expects_continue: bool,
@@ -24,8 +26,23 @@ impl UnreadBody {
     pub fn new(body: Incoming, headers: &HeaderMap) -> Self {
         Self {
             body: Some(body),
+            buffered: None,
             expects_continue: headers.contains_key(EXPECT),
         }
+    }
+
+    /// Wraps a body that is already in memory. It is read with [`Self::take_buffered`].
+    pub fn buffered(body: Bytes) -> Self {
+        Self {
+            body: None,
+            buffered: Some(Box::new(body)),
+            expects_continue: false,
+        }
+    }
+
+    /// Takes the data of a body from [`Self::buffered`].
+    pub fn take_buffered(&mut self) -> Option<Bytes> {
+        self.buffered.take().map(|body| *body)
     }
 
     /// Returns the body, unless it has been taken.
@@ -45,9 +62,8 @@ impl UnreadBody {
 
     /// Returns the declared body length, or `None` for a chunked body.
     pub fn declared_len(&self) -> Option<u64> {
-        self.body
-            .as_ref()
-            .map_or(Some(0), |body| body.size_hint().exact())
+        let buffered_len = self.buffered.as_ref().map_or(0, |body| body.len() as u64);
+        (self.body.as_ref()).map_or(Some(buffered_len), |body| body.size_hint().exact())
     }
 }
 

@@ -39,4 +39,5 @@ pub use request::limits::Limits;
 pub use request::origin_check::AllowedHosts;
 pub use request::rate_limit::{RequestLimits, RequestMode};
 pub use routes::agent::metrics::MetricsDumper;
+pub use server::other_datacenter::X_TRANSLATE_ADDRESSES;
 pub use server::{Api, Handle, serve};

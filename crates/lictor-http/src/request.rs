@@ -8,6 +8,7 @@ pub(crate) mod body;
 pub(crate) mod cache_control;
 pub(crate) mod context;
 pub(crate) mod cors;
+pub(crate) mod datacenters;
 pub(crate) mod effects;
 pub(crate) mod enterprise_params;
 pub(crate) mod form_body;

@@ -6,6 +6,7 @@ mod diversion;
 mod forwarding;
 mod last_results;
 mod list_bases;
+pub(crate) mod other_datacenter;
 mod repeated_writes;
 pub(crate) mod request_defaults;
 pub(crate) mod request_dispatch;
@@ -23,10 +24,11 @@ use lictor_state::Dirty;
 use lictor_telemetry::MetricsEncoder;
 
 use self::diversion::Diverter;
-use self::forwarding::Upstream;
+use self::forwarding::Forwarder;
 use crate::request::api_options::Options;
 use crate::request::api_state::ApiState;
 use crate::request::audit::Audit;
+use crate::request::datacenters::Pool;
 use crate::request::limits::Limits;
 use crate::routes::agent::metrics::MetricsDumper;
 use crate::routes::{blocking_query, event, route_table};
@@ -46,8 +48,9 @@ pub struct Api {
 /// State shared by all connections.
 pub(crate) struct Server {
     pub(crate) api: Arc<ApiState>,
-    /// Forwards requests to the upstream server. Set only on a client agent.
-    upstream: Option<Arc<Upstream>>,
+    forwarder: Arc<Forwarder>,
+    /// The connections to the upstream server. Set only on a client agent.
+    upstream: Option<Arc<Pool>>,
     /// Forwards requests to the leader while this server lags. Not used on a client agent.
     diverter: Arc<Diverter>,
 }
@@ -85,13 +88,16 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
     let (upstream, diverter) = {
         let _runtime = workers.enter();
         (
-            api.node.is_client().then(|| Upstream::new(&api, &node)),
+            api.node
+                .is_client()
+                .then(|| Pool::new(node.destination(), Arc::clone(&api.forwarding), None)),
             Diverter::new(&api, &node),
         )
     };
     let server = Arc::new(Server {
         api: Arc::clone(&api),
-        upstream: upstream.map(Arc::new),
+        forwarder: Forwarder::new(&api),
+        upstream,
         diverter,
     });
     let (limits, connections) = (api.limits.for_transport(), Arc::clone(&api.connections));
@@ -112,10 +118,10 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         let initial_management = access.initial_management.clone();
         node.enable_acl_tasks(lictor_node::AclConfig { initial_management });
     }
-    let upstream = server.upstream.clone();
+    let forwarder = Arc::clone(&server.forwarder);
     transport.spawn_until_drain(async move {
         tokio::join!(
-            expire_caches(&api, upstream.as_deref()),
+            expire_caches(&api, &forwarder),
             event::receive_events(&api, &agent),
             blocking_query::wake_on_leader_loss(&api),
             api.collector.run(&*api),
@@ -125,15 +131,14 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
 }
 
 /// Frees the cached lists and tokens that are no longer used. Never returns.
-async fn expire_caches(api: &ApiState, upstream: Option<&Upstream>) {
+async fn expire_caches(api: &ApiState, forwarder: &Forwarder) {
     loop {
         tokio::time::sleep(std::time::Duration::from_secs(10)).await;
         api.response_cache.expire();
         api.acl.expire_tokens();
-        if let Some(upstream) = upstream {
-            upstream.bases.expire();
-            upstream.last_results.expire(api.node.state_generation());
-        }
+        api.datacenters.expire();
+        forwarder.bases.expire();
+        forwarder.last_results.expire(api.node.state_generation());
     }
 }
 
@@ -174,6 +179,7 @@ impl Handle {
         self.transport.drain();
         api.node.watches().wake(&[Dirty::All]);
         self.server.diverter.proxy.stop();
+        api.datacenters.stop();
         if let Some(upstream) = &self.server.upstream {
             upstream.proxy.stop();
         }

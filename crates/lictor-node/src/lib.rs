@@ -21,7 +21,8 @@
 //! 1. Building blocks: `busy_poll`, `clock`, `node_identity`, `mailbox`, `metrics`.
 //! 2. `published_state`, the published state and Raft status, and `transport`, the connections to other servers.
 //! 3. One module per subject, whose types own its state and logic: `value_repair`, `read`, `write`, `session`,
-//!    `lock_queue`, `state_hash_check`, `snapshot`, `membership`, `keyring`, `event_broadcast`, `client_agent`.
+//!    `lock_queue`, `state_hash_check`, `snapshot`, `membership`, `federation`, `keyring`, `event_broadcast`,
+//!    `client_agent`.
 //! 4. `subsystem_wiring` connects the subjects, and `pipeline`, `peer_handler` and `metrics_export` call them.
 //! 5. `node` is the public facade, and `sim_node` runs it without threads for the simulator.
 
@@ -30,6 +31,7 @@ mod client_agent;
 mod clock;
 mod connected_agents;
 mod event_broadcast;
+mod federation;
 mod keyring;
 mod lock_queue;
 mod mailbox;
@@ -60,11 +62,14 @@ pub use client_agent::server_connection::UpstreamError;
 pub use client_agent::server_side::{
     AgentAuthorizer, AgentDenied, DnsLookupHandler, NodeAuthorizer, Tunnel, TunnelPeer,
 };
+pub use federation::operator::WanMember;
+pub use federation::remote_datacenter::{NO_PATH_MESSAGE, RemoteDatacenter, UNREACHABLE_MESSAGE};
+pub use federation::{FederationOptions, FederationRefused};
 pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus};
 pub use lictor_core::{
     AclCheckInputs, AclConfig, AttemptEnd, AutopilotConfig, BootstrapStore, CheckpointError, CheckpointStore,
-    ClusterHealth, ClusterMembership, DiskUsage, JoinSettings, ProposeError, ReadWatermark, Verdict, Volume,
-    WriteSet, WriteStatus, describe_promotion_blocker,
+    ClusterHealth, ClusterMembership, DatacenterLink, DiskUsage, JoinSettings, LinkStatus, ProposeError,
+    ReadWatermark, Verdict, Volume, WriteSet, WriteStatus, describe_promotion_blocker,
 };
 pub use lictor_peer::{ConnectionBudget, ConnectionClass, ConnectionSlot};
 pub use lictor_raft::DiskStatus;

@@ -3,6 +3,7 @@
 //! agents.
 
 mod client_agent;
+mod federation;
 mod operator;
 mod reader;
 

@@ -6,11 +6,12 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use lictor_peer::{AdmitError, BulkStream, Handler, RemotePeer, Role};
-use lictor_proto::v1::ServerRow;
+use lictor_proto::v1::{DnsLookup, ServerRow, WritesSinceReply};
 use lictor_proto::{CLUSTER_VERSION_MAX, HostPort, RaftId};
 use lictor_raft::{Input, PeerMessage};
 use prost::Message;
 
+use crate::federation::greetings::wan_peer;
 use crate::published_state::INBOX_MAX;
 use crate::subsystem_wiring::Subsystems;
 use crate::transport::leader_reply;
@@ -43,8 +44,12 @@ impl PeerHandler {
     fn authorize(&self, from: &RemotePeer, kind: u16, channel: Channel) -> Option<Arc<Subsystems>> {
         let subsystems = self.subsystems.upgrade()?;
         // A copy of this server may only find out that it is one.
-        let has_own_raft_id = from.identity.raft_id == subsystems.replica.me;
-        if !rpc_kind::is_allowed(kind, channel, from.role) || has_own_raft_id && kind != rpc_kind::HELLO {
+        let is_refused = match from.role {
+            // Its cluster may have been replaced since the handshake.
+            Role::ForeignServer => subsystems.federation.admit(from).is_err(),
+            _ => from.identity.raft_id == subsystems.replica.me && kind != rpc_kind::HELLO,
+        };
+        if is_refused || !rpc_kind::is_allowed(kind, channel, from.role) {
             tracing::debug!(
                 peer = %from,
                 role = ?from.role,
@@ -87,6 +92,42 @@ impl PeerHandler {
         }
     }
 
+    /// Dispatches an RPC from or about another datacenter.
+    fn on_wan_rpc(
+        subsystems: &Subsystems,
+        from: &RemotePeer,
+        kind: u16,
+        body: Bytes,
+    ) -> BoxFuture<'static, Bytes> {
+        let federation = &subsystems.federation;
+        match (kind, subsystems.agents.registry.dns_handler.get()) {
+            (rpc_kind::WAN_GREETING, _) => respond(body, |greeting| {
+                Arc::clone(federation).handle_greeting(wan_peer(from), greeting)
+            }),
+            (rpc_kind::WAN_LOOKUP, Some(handler)) => respond(body, |lookup| {
+                // A lookup is never relayed to a third datacenter.
+                let lookup = DnsLookup {
+                    datacenter: String::new(),
+                    ..lookup
+                };
+                handler(None, lookup)
+            }),
+            (rpc_kind::WAN_WRITES_SINCE, _) => {
+                let datacenter = federation.datacenter(&String::from_utf8_lossy(&body));
+                Box::pin(async move {
+                    let mut reply = WritesSinceReply::default();
+                    if let Some(datacenter) = datacenter
+                        && datacenter.wait_for_server(false).await.is_ok()
+                    {
+                        reply.writes_since = datacenter.writes_since().map(|index| index.0);
+                    }
+                    reply.encode_to_vec().into()
+                })
+            }
+            _ => empty_response(),
+        }
+    }
+
     /// Dispatches an RPC from or about a client agent. Any other kind gets the empty response.
     fn on_client_agent_rpc(
         subsystems: Arc<Subsystems>,
@@ -119,7 +160,7 @@ impl PeerHandler {
             }
             rpc_kind::RESOLVE_TOKEN => Box::pin(ready(subsystems.agents.handle_resolve_token(&body))),
             rpc_kind::DNS_LOOKUP => match subsystems.agents.registry.dns_handler.get() {
-                Some(handler) => respond(body, |lookup| handler(&from.identity.name, lookup)),
+                Some(handler) => respond(body, |lookup| handler(Some(&from.identity.name), lookup)),
                 None => empty_response(),
             },
             rpc_kind::AGENT_ALIVE => respond(body, |alive| {
@@ -166,6 +207,10 @@ impl Handler for PeerHandler {
         let Some(subsystems) = self.subsystems.upgrade() else {
             return Err(AdmitError::ShuttingDown);
         };
+        if remote.role == Role::ForeignServer {
+            return (subsystems.federation.admit(remote))
+                .map_err(|error| AdmitError::Incompatible(error.into()));
+        }
         let (identity, membership) = (&remote.identity, subsystems.replica.membership.load());
         let is_member = membership.get(identity.raft_id).is_some();
         if remote.role == Role::Server && is_member {
@@ -292,6 +337,9 @@ impl Handler for PeerHandler {
             | rpc_kind::LEAVE
             | rpc_kind::OPERATOR
             | rpc_kind::TIMER_HANDOVER => Self::on_membership_rpc(subsystems, from, kind, body),
+            rpc_kind::WAN_GREETING | rpc_kind::WAN_LOOKUP | rpc_kind::WAN_WRITES_SINCE => {
+                Self::on_wan_rpc(&subsystems, from, kind, body)
+            }
             _ => Self::on_client_agent_rpc(subsystems, from, kind, body),
         }
     }
@@ -314,7 +362,9 @@ impl Handler for PeerHandler {
             rpc_kind::SNAPSHOT_STAGE | rpc_kind::SNAPSHOT_RESTORE | rpc_kind::SNAPSHOT_FETCH => {
                 Box::pin(Arc::clone(&subsystems.restorer).handle_stream(from, kind, head, stream))
             }
-            rpc_kind::AGENT_TUNNEL => Box::pin(async move { agents.serve_tunnel(&from, stream).await }),
+            rpc_kind::AGENT_TUNNEL | rpc_kind::WAN_TUNNEL => {
+                Box::pin(async move { agents.serve_tunnel(&from, stream).await })
+            }
             rpc_kind::AGENT_ROWS => Box::pin(async move { agents.send_rows(&from.identity, stream).await }),
             rpc_kind::RESOLVE_LARGE_TOKEN => Box::pin(async move { agents.send_token(&head, stream).await }),
             _ => Box::pin(ready(())),

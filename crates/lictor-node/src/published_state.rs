@@ -89,6 +89,8 @@ pub(crate) struct Replica {
     pub(crate) view: ArcSwap<State>,
     /// Membership as of the last applied membership change.
     pub(crate) membership: ArcSwap<ClusterMembership>,
+    /// Wakes the discovery of other datacenters, for example because the membership has changed.
+    pub(crate) wake_federation: tokio::sync::Notify,
     pub(crate) raft_status: RaftStatus,
     pub(crate) lag: Lag,
     pub(crate) disk: DiskMonitor,
@@ -155,6 +157,7 @@ impl Replica {
             connections: ConnectionBudget::default(),
             view: ArcSwap::default(),
             membership: ArcSwap::default(),
+            wake_federation: tokio::sync::Notify::new(),
             raft_status: RaftStatus::new(),
             lag: Lag::default(),
             disk: DiskMonitor::default(),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use crate::client_agent::certificate_issuer::CertificateIssuer;
 use crate::client_agent::server_side::AgentService;
 use crate::event_broadcast::Broadcasts;
+use crate::federation::Federation;
 use crate::keyring::Keyrings;
 use crate::lock_queue::LockQueues;
 use crate::member_settings::SettingsCollector;
@@ -43,6 +44,7 @@ pub(crate) struct Subsystems {
     pub(crate) log_tails: Arc<LogTails>,
     pub(crate) backup: BackupProgress,
     pub(crate) members: Arc<Members>,
+    pub(crate) federation: Arc<Federation>,
     pub(crate) keyrings: Arc<Keyrings>,
     pub(crate) settings: Arc<SettingsCollector>,
     pub(crate) broadcasts: Arc<Broadcasts>,
@@ -67,6 +69,7 @@ impl Subsystems {
         let log_tails = LogTails::new(&replica, &reads);
         let backup = BackupProgress::new(&transport);
         let members = Members::new(&replica, &transport, &proposer);
+        let federation = Federation::new(&replica, &transport, &members);
         let keyrings = Keyrings::new(&replica, &transport);
         let settings = SettingsCollector::new(&replica, &transport);
         let broadcasts = Broadcasts::new(&transport);
@@ -88,6 +91,7 @@ impl Subsystems {
             log_tails,
             backup,
             members,
+            federation,
             keyrings,
             settings,
             broadcasts,

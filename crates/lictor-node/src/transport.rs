@@ -146,6 +146,7 @@ impl Transport {
                 }
             }
         }
+        self.replica.wake_federation.notify_one();
         self.replica.notify(Event::MembershipChanged(membership));
     }
 }

@@ -81,6 +81,8 @@ struct TrustedCa {
 pub(crate) enum CertificateKind {
     /// The certificate is valid for the servers' name.
     Server,
+    /// The certificate has the name of another datacenter's servers, and none in this datacenter.
+    ForeignServer,
     /// The certificate has any other name.
     Other,
     /// The certificate comes from `auto_encrypt`.
@@ -152,7 +154,7 @@ impl Certificates {
         let as_client = self.policy.verify_incoming.then_some(Usage::Client);
         for usage in [Usage::Server].into_iter().chain(as_client) {
             let reason = match self.identify(Some(&own.cert), usage) {
-                Ok((CertificateKind::Server | CertificateKind::Other, _)) => continue,
+                Ok((CertificateKind::Server | CertificateKind::ForeignServer | CertificateKind::Other, _)) => continue,
                 Ok((CertificateKind::Issued, _)) => {
                     "it is a client agent certificate from auto_encrypt".to_owned()
                 }
@@ -358,6 +360,8 @@ impl Certificates {
             CertificateKind::Issued
         } else if name.is_ok_and(|name| tls::verify_name(leaf, &name).is_ok()) {
             CertificateKind::Server
+        } else if self.policy.names_only_foreign_servers(&certs::dns_names(leaf)) {
+            CertificateKind::ForeignServer
         } else {
             CertificateKind::Other
         };

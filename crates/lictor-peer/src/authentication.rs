@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use lictor_proto::v1::PeerHello;
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::NoServerSessionStorage;
@@ -20,10 +21,11 @@ use crate::agent_certificates::{CertificateKind, CertificateSet};
 use crate::certs;
 use crate::config::Role;
 use crate::error::HandshakeError;
+use crate::handshake::StreamKind;
 use crate::keyring::KeySet;
 use crate::security::{Security, SecurityMode};
 use crate::tcp_tls_stream::{KeyWatch, Stream};
-use crate::tls::{ClientVerifier, ServerVerifier, Usage, provider};
+use crate::tls::{ClientVerifier, ExpectedName, ServerVerifier, Usage, provider};
 
 const UNTRUSTED_CA: &str = "the peer's certificate was issued by an untrusted CA";
 const DIFFERENT_KEY: &str = "the peer uses a different cluster key";
@@ -38,6 +40,8 @@ pub(crate) struct Authentication<'a> {
     mode: SecurityMode,
     /// Whether the connection requests a certificate through `auto_encrypt`, so that the client presents none.
     is_enrollment: bool,
+    /// Whether the peer is a server of another datacenter. Its hello says which, so its name is verified after that.
+    is_wan: bool,
     keys: Option<Arc<KeySet>>,
     certificates: Arc<CertificateSet>,
 }
@@ -65,11 +69,12 @@ impl TlsContext {
 }
 
 impl<'a> Authentication<'a> {
-    pub(crate) fn new(security: &'a Security, mode: SecurityMode, is_enrollment: bool) -> Self {
+    pub(crate) fn new(security: &'a Security, mode: SecurityMode, stream_kind: StreamKind) -> Self {
         Self {
             security,
             mode,
-            is_enrollment,
+            is_enrollment: stream_kind == StreamKind::Enrollment,
+            is_wan: stream_kind.is_wan(),
             keys: security.keys().map(crate::keyring::Keyring::current),
             certificates: security.certificates.current(),
         }
@@ -116,9 +121,9 @@ impl<'a> Authentication<'a> {
     pub(crate) fn authenticate_server(
         &self,
         stream: &mut Stream,
-        proof: &[u8],
+        hello: &PeerHello,
     ) -> Result<Authenticated, String> {
-        let key = self.proven_key(stream, proof);
+        let key = self.proven_key(stream, &hello.key_proof);
         let mut ca = None;
         if self.mode == SecurityMode::Certificates && !self.trusts_on_first_use() {
             let identified = self
@@ -133,17 +138,24 @@ impl<'a> Authentication<'a> {
         }
         let has_server_name = ca.is_some() && self.security.certificates.policy().verify_server_hostname;
         let requires_key = self.security.requires_key_of_servers() && !has_server_name;
-        self.finish(stream, Role::Server, ca, key, requires_key)
+        let role = if self.is_wan {
+            self.check_foreign_name(stream, ca.is_some(), hello)?
+        } else {
+            Role::Server
+        };
+        self.finish(stream, role, ca, key, requires_key)
     }
 
-    /// Checks the credentials of a peer that has dialed this server under the node name `name`, and returns its role.
+    /// Checks the credentials of a peer that has dialed this server, and returns its role.
     pub(crate) fn authenticate_client(
         &self,
         stream: &mut Stream,
-        proof: &[u8],
-        name: &str,
+        hello: &PeerHello,
     ) -> Result<Authenticated, String> {
-        let (certificates, key) = (&self.security.certificates, self.proven_key(stream, proof));
+        let (certificates, key) = (
+            &self.security.certificates,
+            self.proven_key(stream, &hello.key_proof),
+        );
         let (policy, requires_key) = (certificates.policy(), self.security.requires_key_of_clients());
         if self.is_enrollment {
             if !(policy.is_server && policy.auto_encrypt && self.mode == SecurityMode::Certificates) {
@@ -164,19 +176,59 @@ impl<'a> Authentication<'a> {
             let node = chain
                 .and_then(|chain| certs::agent_node(chain.first()?))
                 .unwrap_or_default();
-            if node != name {
+            let name = &hello.name;
+            if node != *name {
                 return Err(format!(
                     "the peer's certificate was issued to node {node:?}, not to {name:?}"
                 ));
             }
         }
         let role = match kind {
+            Some(CertificateKind::Issued) if self.is_wan => {
+                return Err(
+                    "a client agent certificate from auto_encrypt cannot identify a server".to_owned(),
+                );
+            }
+            _ if self.is_wan => self.check_foreign_name(stream, kind.is_some(), hello)?,
+            // Such a server would otherwise get the exemptions of a client agent by claiming this datacenter.
+            Some(CertificateKind::ForeignServer) if policy.verify_server_hostname => {
+                return Err(format!(
+                    "{} has the certificate of a server of another datacenter, and is part of wrong datacenter",
+                    hello.name.escape_debug()
+                ));
+            }
             Some(CertificateKind::Issued) => Role::Agent,
             Some(CertificateKind::Other) | None if policy.verify_server_hostname => Role::Agent,
-            Some(CertificateKind::Server | CertificateKind::Other) | None => Role::Server,
+            Some(CertificateKind::Server | CertificateKind::ForeignServer | CertificateKind::Other)
+            | None => Role::Server,
         };
         let do_certificates_suffice = policy.verify_incoming && policy.verify_server_hostname;
         self.finish(stream, role, ca, key, requires_key && !do_certificates_suffice)
+    }
+
+    /// With `verify_server_hostname`, checks that a foreign server's certificate names the datacenter in its hello.
+    /// `is_verified` tells whether a trusted CA has issued the certificate.
+    fn check_foreign_name(
+        &self,
+        stream: &Stream,
+        is_verified: bool,
+        hello: &PeerHello,
+    ) -> Result<Role, String> {
+        let policy = self.security.certificates.policy();
+        if !policy.verify_server_hostname {
+            return Ok(Role::ForeignServer);
+        }
+        let name = policy.server_name_in(&hello.datacenter);
+        let leaf = presented(stream).and_then(<[_]>::first).filter(|_| is_verified);
+        match (leaf, ServerName::try_from(name.as_str())) {
+            (Some(leaf), Ok(parsed)) if crate::tls::verify_name(leaf, &parsed).is_ok() => {
+                Ok(Role::ForeignServer)
+            }
+            _ => Err(format!(
+                "the peer has no certificate for {} from a trusted CA, which verify_server_hostname requires",
+                name.escape_debug()
+            )),
+        }
     }
 
     /// Enforces `requires_key`, and subscribes the connection to changes of the credentials on both sides. `ca` and
@@ -234,6 +286,8 @@ impl<'a> Authentication<'a> {
     fn client_config(&self) -> Result<ClientConfig, HandshakeError> {
         let verifier = if self.trusts_on_first_use() {
             ServerVerifier::insecure()
+        } else if self.is_wan {
+            ServerVerifier::new(Arc::clone(&self.certificates.trust), ExpectedName::Any)
         } else {
             let name = self.security.certificates.expected_name().map_err(tls_error)?;
             ServerVerifier::new(Arc::clone(&self.certificates.trust), name)

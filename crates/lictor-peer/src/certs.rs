@@ -244,6 +244,20 @@ pub(crate) fn agent_node(certificate: &[u8]) -> Option<String> {
     Some(percent_decode_str(node).decode_utf8_lossy().into_owned())
 }
 
+/// Returns the DNS names of a DER certificate, in lower case.
+pub(crate) fn dns_names(certificate: &[u8]) -> Vec<String> {
+    let Ok(certificate) = crate::tls::parse(certificate) else {
+        return Vec::new();
+    };
+    let names = certificate.subject_alternative_name().ok().flatten();
+    let names = names.iter().flat_map(|names| &names.value.general_names);
+    let dns_name = |name: &GeneralName<'_>| match name {
+        GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
+        _ => None,
+    };
+    names.filter_map(dns_name).collect()
+}
+
 /// Adds the key usages of a leaf certificate to `params`, and returns the signed certificate as PEM.
 fn sign(
     ca: &CertKeyPair,

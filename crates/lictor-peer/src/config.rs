@@ -30,8 +30,7 @@ impl ClusterId {
 
     /// Returns whether this cluster has the same origin as `earlier`, and has been recovered more often.
     pub fn is_recovered_from(self, earlier: Self) -> bool {
-        let recoveries = self.generation().wrapping_sub(earlier.generation());
-        self.0.as_bytes()[..10] == earlier.0.as_bytes()[..10] && (1..u16::MAX / 2).contains(&recoveries)
+        lictor_proto::is_recovered_cluster(self.0.as_bytes(), earlier.0.as_bytes())
     }
 
     fn generation(self) -> u16 {
@@ -57,7 +56,7 @@ pub struct Identity {
     pub name: String,
     /// The advertised address of the server RPC port, as `host:port`.
     pub address: String,
-    /// The server's datacenter. Servers of different datacenters cannot communicate.
+    /// The server's datacenter. A server of another one can only have the role [`Role::ForeignServer`].
     pub datacenter: String,
     /// The server's build version. Informational only.
     pub version: String,
@@ -96,6 +95,8 @@ pub enum Role {
     Agent,
     /// A client agent that requests its certificate through `auto_encrypt`, and may do nothing else.
     Enrollee,
+    /// A server of another datacenter. It has its own kinds of streams, which never carry Raft messages.
+    ForeignServer,
 }
 
 impl fmt::Display for RemotePeer {

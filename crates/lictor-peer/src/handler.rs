@@ -16,7 +16,8 @@ use crate::error::AdmitError;
 /// few microseconds of CPU time.
 pub trait Handler: Send + Sync + 'static {
     /// Decides whether to accept a peer whose credentials, protocol version, datacenter and cluster have been
-    /// verified. Called for each inbound connection.
+    /// verified. Called for each inbound connection, and for each outbound one to another datacenter. The cluster of a
+    /// server in another datacenter is left to this method.
     ///
     /// # Errors
     ///

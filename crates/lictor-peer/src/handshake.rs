@@ -60,19 +60,39 @@ pub(crate) enum StreamKind {
     OneShotRpc = 5,
     /// A single RPC from a client agent that has no certificate yet, and requests one (`auto_encrypt`).
     Enrollment = 7,
+    /// Multiplexed RPCs to a server of another datacenter.
+    WanRpc = 8,
+    /// One bidirectional bulk stream to a server of another datacenter.
+    WanBulk = 9,
+}
+
+/// The port on which a connection has arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Port {
+    /// `ports.server` or `ports.serf_lan`, which accept all kinds of streams.
+    Lan,
+    /// `ports.serf_wan`, which accepts only the servers of other datacenters.
+    Wan,
 }
 
 impl StreamKind {
     fn from_byte(byte: u8) -> Option<Self> {
-        const ALL: [StreamKind; 6] = [
+        const ALL: [StreamKind; 8] = [
             StreamKind::Urgent,
             StreamKind::Append,
             StreamKind::Rpc,
             StreamKind::Bulk,
             StreamKind::OneShotRpc,
             StreamKind::Enrollment,
+            StreamKind::WanRpc,
+            StreamKind::WanBulk,
         ];
         ALL.into_iter().find(|stream_kind| *stream_kind as u8 == byte)
+    }
+
+    /// Returns whether the stream connects servers of different datacenters.
+    pub(crate) fn is_wan(self) -> bool {
+        matches!(self, Self::WanRpc | Self::WanBulk)
     }
 }
 
@@ -155,7 +175,7 @@ async fn negotiate(
     local: &LocalPeer,
     socket: &mut TcpStream,
     preamble: [u8; 4],
-    mode: SecurityMode,
+    (stream_kind, mode): (StreamKind, SecurityMode),
     responded: &Notify,
 ) -> Result<(), HandshakeError> {
     socket.write_all(&[MAGIC, preamble].concat()).await?;
@@ -172,6 +192,9 @@ async fn negotiate(
         (0, None) => return Ok(()),
         (1, _) => version_mismatch((low, high)),
         (2, None) => mode_mismatch(mode, peer_mode),
+        _ if stream_kind.is_wan() => {
+            "the server runs a release without federation; upgrade all servers of its datacenter".to_owned()
+        }
         _ => "the peer does not support the requested stream kind".to_owned(),
     };
     Err(HandshakeError::RejectedByPeer(rejection))
@@ -187,9 +210,9 @@ async fn client_handshake(
 ) -> Result<(Stream, RemotePeer), HandshakeError> {
     let peer = socket.peer_addr()?;
     let preamble = [VERSIONS.0, VERSIONS.1, stream_kind as u8, mode as u8];
-    negotiate(local, &mut socket, preamble, mode, responded).await?;
+    negotiate(local, &mut socket, preamble, (stream_kind, mode), responded).await?;
 
-    let authentication = Authentication::new(&local.security, mode, stream_kind == StreamKind::Enrollment);
+    let authentication = Authentication::new(&local.security, mode, stream_kind);
     let mut stream = authentication.connect(socket).await?;
     let hello = build_hello(local, &preamble, authentication.key_proof(&stream)).encode_to_vec();
     write_message(&mut stream, &hello).await?;
@@ -211,7 +234,7 @@ async fn client_handshake(
         return Err(HandshakeError::RejectedByPeer(text));
     }
     let hello = response.hello.ok_or(HandshakeError::UnknownProtocol)?;
-    let server = authentication.authenticate_server(&mut stream, &hello.key_proof);
+    let server = authentication.authenticate_server(&mut stream, &hello);
     let remote = parse_hello(hello, server.map_err(HandshakeError::Tls)?, peer);
     let remote = remote.ok_or(HandshakeError::UnknownProtocol)?;
     if expected.is_some_and(|expected| expected != remote.identity.raft_id) {
@@ -222,6 +245,9 @@ async fn client_handshake(
         );
         return Err(HandshakeError::RejectedLocally(text));
     }
+    if stream_kind.is_wan() {
+        authorize_foreign(local, &remote)?;
+    }
     admit_process(local, &remote, stream_kind).map_err(HandshakeError::RejectedLocally)?;
     Ok((stream, remote))
 }
@@ -231,6 +257,7 @@ pub(crate) async fn accept(
     local: &LocalPeer,
     mut socket: TcpStream,
     from: SocketAddr,
+    port: Port,
 ) -> Result<(Stream, StreamKind, RemotePeer), HandshakeError> {
     lictor_net::configure(&socket, Keepalive::PEER)?;
     let mut preamble = [0; 8];
@@ -257,7 +284,7 @@ pub(crate) async fn accept(
         return Err(HandshakeError::RejectedLocally(rejection.unwrap_or_default()));
     };
 
-    let authentication = Authentication::new(&local.security, mode, stream_kind == StreamKind::Enrollment);
+    let authentication = Authentication::new(&local.security, mode, stream_kind);
     let mut stream = authentication.accept(socket).await?;
     let hello: v1::PeerHello = read_message(&mut stream).await?;
     if hello.preamble[..] != preamble[4..] {
@@ -265,13 +292,15 @@ pub(crate) async fn accept(
             "the handshake preamble was modified in transit".to_owned(),
         ));
     }
-    let verdict = match authentication.authenticate_client(&mut stream, &hello.key_proof, &hello.name) {
+    let verdict = match authentication.authenticate_client(&mut stream, &hello) {
         Ok(client) => {
             let remote = parse_hello(hello, client, from).ok_or(HandshakeError::UnknownProtocol)?;
             if remote.process_id == local.process_id {
                 Err(HandshakeError::SelfConnection)
+            } else if stream_kind.is_wan() {
+                authorize_foreign(local, &remote).map(|()| remote)
             } else {
-                let authorized = authorize(local, &remote, stream_kind);
+                let authorized = authorize(local, &remote, stream_kind, port);
                 authorized
                     .map(|()| remote)
                     .map_err(HandshakeError::RejectedLocally)
@@ -293,9 +322,43 @@ pub(crate) async fn accept(
     verdict.map(|remote| (stream, stream_kind, remote))
 }
 
-/// Checks whether `remote` may open this kind of stream. The error names both servers explicitly, because it
+/// Checks the server at the other end of a stream between datacenters, whichever side has dialed.
+fn authorize_foreign(local: &LocalPeer, remote: &RemotePeer) -> Result<(), HandshakeError> {
+    let (ours, theirs) = (*local.cluster.read(), remote.cluster);
+    let reason = if ours.is_none() || theirs.is_none() {
+        let unjoined = if ours.is_none() {
+            &local.identity
+        } else {
+            &remote.identity
+        };
+        format!(
+            "{}.{} has not joined a cluster yet",
+            unjoined.name, unjoined.datacenter
+        )
+    } else if local.identity.datacenter != remote.identity.datacenter {
+        let admitted = local.handler.admit(remote);
+        return admitted
+            .map_err(|error| HandshakeError::RejectedLocally(truncate_reason(&error.to_string())));
+    } else if ours == theirs {
+        // `retry_join_wan` often lists the servers of all datacenters.
+        return Err(HandshakeError::SelfConnection);
+    } else {
+        format!(
+            "{} and {} belong to different clusters that are both named datacenter {}; give one of them another name",
+            local.identity.name, remote.identity.name, local.identity.datacenter
+        )
+    };
+    Err(HandshakeError::RejectedLocally(reason))
+}
+
+/// Checks whether `remote` may open this kind of stream within a datacenter. The error names both servers explicitly, because it
 /// is logged on both sides of the connection.
-fn authorize(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) -> Result<(), String> {
+fn authorize(
+    local: &LocalPeer,
+    remote: &RemotePeer,
+    stream_kind: StreamKind,
+    port: Port,
+) -> Result<(), String> {
     let (local_identity, remote_identity) = (&local.identity, &remote.identity);
     let requires_server_role = matches!(stream_kind, StreamKind::Urgent | StreamKind::Append);
     if remote.role != Role::Server && requires_server_role {
@@ -307,9 +370,16 @@ fn authorize(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) ->
     }
     if local_identity.datacenter != remote_identity.datacenter {
         return Err(format!(
-            "different datacenters: {} is in {}, but {} is in {}",
+            "different datacenters: {} is in {}, but {} is part of wrong datacenter '{}'; to federate them, use \
+             retry_join_wan or `lictor join -wan`",
             local_identity.name, local_identity.datacenter, remote_identity.name, remote_identity.datacenter
         ));
+    }
+    if port == Port::Wan {
+        return Err(
+            "this port (ports.serf_wan) accepts only servers of other datacenters; use ports.serf_lan"
+                .to_owned(),
+        );
     }
     let is_one_shot = matches!(stream_kind, StreamKind::OneShotRpc | StreamKind::Enrollment);
     match (*local.cluster.read(), remote.cluster) {
@@ -335,10 +405,13 @@ fn authorize(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) ->
     admit_process(local, remote, stream_kind)
 }
 
-/// Passes a connection in either direction to [`Handler::admit_process`], unless it carries a single RPC.
+/// Passes a connection in either direction to [`Handler::admit_process`], unless it carries a single RPC or leads to
+/// another datacenter.
 fn admit_process(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) -> Result<(), String> {
     let carries_raft = match stream_kind {
-        StreamKind::OneShotRpc | StreamKind::Enrollment => return Ok(()),
+        StreamKind::OneShotRpc | StreamKind::Enrollment | StreamKind::WanRpc | StreamKind::WanBulk => {
+            return Ok(());
+        }
         StreamKind::Urgent | StreamKind::Append => true,
         StreamKind::Rpc | StreamKind::Bulk => false,
     };

@@ -17,7 +17,7 @@ use tracing::{debug, warn};
 use crate::config::{Limits, RemotePeer, Role};
 use crate::connection_budget::{ConnectionClass, ConnectionSlot};
 use crate::error::HandshakeError;
-use crate::handshake::{StreamKind, accept};
+use crate::handshake::{Port, StreamKind, accept};
 use crate::outbound::Peer;
 use crate::peers::Shared;
 use crate::tcp_tls_stream::Stream;
@@ -185,11 +185,11 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Accepts connections until the transport stops.
-pub(crate) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
+pub(crate) async fn listen(shared: Arc<Shared>, listener: TcpListener, port: Port) {
     loop {
         match listener.accept().await {
             Ok((socket, from)) => {
-                let connection = handle_connection(Arc::clone(&shared), socket, from);
+                let connection = handle_connection(Arc::clone(&shared), socket, from, port);
                 shared.spawn(connection);
             }
             // The remote side aborted the connection before it was accepted.
@@ -202,7 +202,7 @@ pub(crate) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
     }
 }
 
-async fn handle_connection(shared: Arc<Shared>, socket: TcpStream, from: SocketAddr) {
+async fn handle_connection(shared: Arc<Shared>, socket: TcpStream, from: SocketAddr, port: Port) {
     let (local, incoming) = (&shared.local, &shared.incoming);
     let limits = &local.limits;
     let is_member = || shared.has_peer_at(from.ip());
@@ -210,7 +210,7 @@ async fn handle_connection(shared: Arc<Shared>, socket: TcpStream, from: SocketA
         log_rejection(incoming, from, "too many handshakes are in progress");
         return;
     };
-    let accepted = timeout(limits.handshake_timeout, accept(local, socket, from)).await;
+    let accepted = timeout(limits.handshake_timeout, accept(local, socket, from, port)).await;
     match accepted.unwrap_or(Err(HandshakeError::Timeout)) {
         // The peer is not authenticated, so it stays within the limits of a handshake.
         Ok((stream, StreamKind::Enrollment, remote)) => {
@@ -256,8 +256,12 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
     debug!(peer = %remote.identity.name, address = %remote.socket, raft_id = from.0, ?stream_kind, "accepted peer connection");
     // A client agent that presents a server's Raft ID does not update the last-contact time of that server.
     let peer = shared.peer(from).filter(|_| remote.role == Role::Server);
-    if stream_kind == StreamKind::Bulk {
-        return serve_bulk(shared, stream, &remote, peer.is_some()).await;
+    match stream_kind {
+        StreamKind::Bulk | StreamKind::WanBulk => {
+            return serve_bulk(shared, stream, &remote, peer.is_some()).await;
+        }
+        StreamKind::WanRpc => return serve_wan_rpcs(shared, stream, &remote).await,
+        _ => {}
     }
     let member = OnceLock::new();
     let attribute_to = |peer: Arc<Peer>| {
@@ -352,6 +356,31 @@ fn admit(
     slot.map(Some).ok_or(NoRoom)
 }
 
+/// Passes the RPCs of another datacenter's server to the handler. The connection counts like one of its bulk streams.
+async fn serve_wan_rpcs(shared: &Shared, stream: Stream, remote: &Arc<RemotePeer>) {
+    let (local, from) = (&shared.local, (remote.role, remote.identity.raft_id));
+    let Some(_permit) = shared.incoming.admit_bulk_stream(from, &local.limits) else {
+        return log_rejection(
+            &shared.incoming,
+            remote.socket,
+            "too many connections from this peer",
+        );
+    };
+    let Ok(_slot) = admit(shared, remote, Some(ConnectionClass::Api)) else {
+        return;
+    };
+    let _rpc_guard = shared.rpc_connections.token();
+    rpc::serve(
+        stream,
+        &*local.handler,
+        remote,
+        &local.limits,
+        || {},
+        &shared.closing,
+    )
+    .await;
+}
+
 /// Passes a bulk stream to the handler, unless the peer already has too many open.
 async fn serve_bulk(shared: &Shared, stream: Stream, remote: &Arc<RemotePeer>, is_member: bool) {
     let (local, from) = (&shared.local, (remote.role, remote.identity.raft_id));
@@ -363,7 +392,8 @@ async fn serve_bulk(shared: &Shared, stream: Stream, remote: &Arc<RemotePeer>, i
         );
         return;
     };
-    let class = if is_first {
+    // The reserved room belongs to this datacenter's client agents.
+    let class = if is_first && remote.role != Role::ForeignServer {
         ConnectionClass::FirstTunnel
     } else {
         ConnectionClass::Api

@@ -16,6 +16,7 @@
 //!
 //! * [`Peers`] is the entry point, configured by [`Config`] and [`Limits`].
 //! * [`Handler`] receives inbound traffic.
+//! * [`WanConnection`] leads to a server of another datacenter.
 //! * [`RpcError`] indicates whether an RPC is safe to retry.
 //! * [`Security`] selects certificates, cluster keys or plaintext. [`certs`] creates a CA and issues
 //!   certificates, and [`tls`] verifies them.
@@ -57,6 +58,7 @@ mod security;
 mod send_queue;
 mod tcp_tls_stream;
 pub mod tls;
+mod wan;
 mod wire;
 
 pub use agent_certificates::{Certificates, CheckTls, IssuedCertificate};
@@ -74,3 +76,4 @@ pub use keyring::{CLUSTER_KEY_MIN_BYTES, KEYS_MAX};
 pub use peers::{PeerTraffic, Peers};
 pub use policy::{KeyPolicy, TlsPolicy, Weakness};
 pub use security::Security;
+pub use wan::WanConnection;

@@ -21,13 +21,14 @@ use crate::config::{ClusterId, Config, Identity, RemotePeer};
 use crate::connection_budget::ConnectionUsage;
 use crate::error::{HandshakeError, NotSentReason, RaftSendError, RpcError, SecurityError};
 use crate::handler::Handler;
-use crate::handshake::{LocalPeer, StreamKind, dial};
+use crate::handshake::{LocalPeer, Port, StreamKind, dial};
 use crate::health::{HealthTracker, PeerHealth};
 use crate::inbound::{InboundConnections, listen};
 use crate::outbound::{PERSISTENT_STREAMS, Peer, dial_one_shot, maintain_stream};
 use crate::policy::Weakness;
 use crate::rpc;
 use crate::send_queue::PushError;
+use crate::wan::{self, WanConnection};
 
 /// Outbound traffic statistics for one peer. Each queue is reported as `(length, maximum length)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -140,7 +141,16 @@ impl Peers {
     /// Accepts connections on `listener` until [`stop`](Self::stop) is called. May be called for several
     /// listeners.
     pub fn serve(&self, listener: TcpListener) {
-        let listen = listen(Arc::clone(&self.0), listener);
+        self.serve_port(listener, Port::Lan);
+    }
+
+    /// Like [`serve`](Self::serve), but accepts only the servers of other datacenters.
+    pub fn serve_wan(&self, listener: TcpListener) {
+        self.serve_port(listener, Port::Wan);
+    }
+
+    fn serve_port(&self, listener: TcpListener, port: Port) {
+        let listen = listen(Arc::clone(&self.0), listener, port);
         let closing = self.0.closing.clone();
         self.0.spawn(async move {
             // The accept loop ends only when the transport shuts down.
@@ -477,6 +487,33 @@ impl Peers {
         let (stream, _) = dial(&self.0.local, &peer.address(), StreamKind::Bulk, Some(to)).await?;
         let opened = bulk_stream::open(stream, kind, header).await;
         opened.map_err(|error| HandshakeError::from(error).into())
+    }
+
+    /// Opens a connection for RPCs to the server of another datacenter at `address` (`host:port`). Both sides pass the other to
+    /// [`Handler::admit`], with the role [`Role::ForeignServer`](crate::Role::ForeignServer).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`NotSentReason::Timeout`] if the server is silent, [`NotSentReason::SelfConnection`] if it belongs to this
+    /// cluster, and another error if the connection or the handshake is refused.
+    pub async fn connect_wan(&self, address: &str) -> Result<WanConnection, NotSentReason> {
+        let (stream, remote) = wan::dial(&self.0.local, address, StreamKind::WanRpc).await?;
+        Ok(WanConnection::start(&self.0, stream, remote))
+    }
+
+    /// Opens a bulk stream without a header to the server of another datacenter at `address` (`host:port`).
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`connect_wan`](Self::connect_wan).
+    pub async fn open_wan_stream(
+        &self,
+        address: &str,
+        kind: u16,
+    ) -> Result<(RemotePeer, BulkStream), NotSentReason> {
+        let (stream, remote) = wan::dial(&self.0.local, address, StreamKind::WanBulk).await?;
+        let opened = bulk_stream::open(stream, kind, &[]).await;
+        Ok((remote, opened.map_err(HandshakeError::from)?))
     }
 
     /// Shuts the transport down gracefully and waits until all connections are closed.

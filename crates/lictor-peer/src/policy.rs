@@ -61,6 +61,27 @@ impl TlsPolicy {
         self.verify_incoming || self.verify_outgoing || self.auto_encrypt
     }
 
+    /// Returns the name that identifies the servers of another datacenter in the same domain.
+    pub(crate) fn server_name_in(&self, datacenter: &str) -> String {
+        let domain = self.server_name.splitn(3, '.').nth(2).unwrap_or_default();
+        format!("server.{datacenter}.{domain}")
+    }
+
+    /// Returns whether one of a certificate's DNS names is that of another datacenter's servers, and none is in this
+    /// datacenter.
+    pub(crate) fn names_only_foreign_servers(&self, names: &[String]) -> bool {
+        let own_suffix = self
+            .server_name
+            .strip_prefix("server")
+            .unwrap_or(&self.server_name);
+        let is_server_name = |name: &String| {
+            name.split('.')
+                .nth(1)
+                .is_some_and(|datacenter| *name == self.server_name_in(datacenter))
+        };
+        names.iter().any(is_server_name) && !names.iter().any(|name| name.ends_with(own_suffix))
+    }
+
     /// Returns the weakness of a server that has these settings and, unless `key` is `None`, a cluster key.
     ///
     /// Returns `None` also for a server without any protection, which has its own diagnostics.

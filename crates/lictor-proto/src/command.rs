@@ -7,7 +7,8 @@ use crate::WriteId;
 use crate::limits::ENTRY_MAX_BYTES;
 pub use crate::v1::entry::Command;
 use crate::v1::{
-    Author, AutopilotRow, Entry, KvLockEnqueue, KvSetTtl, NodeRow, ServiceRow, ServiceTxnOp, txn_op,
+    Author, AutopilotRow, Entry, KvLockEnqueue, KvSetTtl, NodeRow, ServiceRow, ServiceTxnOp, SessionRow,
+    txn_op,
 };
 
 /// The highest cluster version that this build supports.
@@ -15,7 +16,8 @@ use crate::v1::{
 /// The members of a cluster agree on a version that all of them support, and never write a command that needs
 /// a higher one.
 ///
-/// Version 2 adds network coordinates, the autopilot settings of Consul Enterprise, and writes that can be repeated.
+/// Version 2 adds network coordinates, the autopilot settings of Consul Enterprise, writes that can be repeated, and
+/// federation with its nodeless sessions.
 ///
 /// Every release supports version 1. Negative service ports require it, although no release has a lower version.
 /// The simulator runs servers that are limited to version 0, and so tests rolling upgrades with a real command.
@@ -120,6 +122,7 @@ impl Command {
                 services.map(ServiceRow::min_cluster_version).max().unwrap_or(0)
             }
             Self::CoordinateSet(_) | Self::ClockTick(_) => 2,
+            Self::SessionCreate(create) => create.session.as_ref().map_or(0, SessionRow::min_cluster_version),
             _ if !self.earlier_request_ids().is_empty() => 2,
             _ => 0,
         }
@@ -233,6 +236,13 @@ impl NodeRow {
     /// Returns the lowest cluster version that supports this node.
     pub fn min_cluster_version(&self) -> u32 {
         if self.coordinate.is_some() { 2 } else { 0 }
+    }
+}
+
+impl SessionRow {
+    /// Returns the lowest cluster version that supports this session.
+    pub fn min_cluster_version(&self) -> u32 {
+        if self.is_nodeless { 2 } else { 0 }
     }
 }
 

@@ -135,6 +135,18 @@ impl WriteId {
     }
 }
 
+/// Returns whether the cluster with the ID `later` has the same origin as `earlier`, and has been recovered from quorum
+/// loss more often. Of an ID's 16 bytes, the first ten identify the origin, and the next two count recoveries.
+pub fn is_recovered_cluster(later: &[u8], earlier: &[u8]) -> bool {
+    let split = |id: &[u8]| {
+        let (origin, rest) = id.split_first_chunk::<10>()?;
+        Some((*origin, u16::from_be_bytes(*rest.first_chunk()?)))
+    };
+    (split(later).zip(split(earlier))).is_some_and(|(later, earlier)| {
+        later.0 == earlier.0 && (1..u16::MAX / 2).contains(&later.1.wrapping_sub(earlier.1))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::SessionId;

@@ -30,6 +30,8 @@ pub mod v1 {
 
 pub use address::{HostPort, ParseHostPortError};
 pub use command::{CLUSTER_VERSION_MAX, Command, DecodeError};
-pub use ids::{ConsulIndex, LogIndex, MonoTime, RaftId, ReadyNo, SessionId, Term, WriteId};
+pub use ids::{
+    ConsulIndex, LogIndex, MonoTime, RaftId, ReadyNo, SessionId, Term, WriteId, is_recovered_cluster,
+};
 pub use json_splitter::{JsonArraySplitter, JsonSplitError};
 pub use sha256::Sha256;

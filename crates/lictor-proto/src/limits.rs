@@ -17,6 +17,9 @@ pub const TXN_RESULT_ROWS_MAX: usize = 256 * 1024;
 pub const TXN_RESULT_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// Maximum size of an encoded command, in bytes.
 pub const ENTRY_MAX_BYTES: usize = 4 * 1024 * 1024;
+/// Upper bound for the configurable size limits, so that one setting cannot let requests exhaust memory. It also ensures
+/// that a KV value fits in a Raft log entry.
+pub const SIZE_SETTING_MAX_BYTES: usize = ENTRY_MAX_BYTES / 2;
 /// Maximum number of bytes that one command may copy from some rows into others, such as a service's tags
 /// into each of its checks. Without a limit, this cost would be the product of two sizes that the client
 /// chooses. The state machine enforces it too, so it must be the same on all servers.

@@ -7,8 +7,8 @@
 //! blocking  blocking queries, streams ──────┘
 //! ```
 //!
-//! HTTP/2 has a flow-control window per stream and one per connection. The connection window is the sum of
-//! all stream windows, so an API client that stops reading stalls only its own response. The pool enforces
+//! HTTP/2 has a flow-control window per stream and one per connection. Within a datacenter, the connection window
+//! is the sum of all stream windows, so an API client that stops reading stalls only its own response. The pool enforces
 //! each connection's stream limit itself. The `h2` library would queue requests above the limit, and would
 //! send them even after their clients had disconnected.
 //!
@@ -36,6 +36,8 @@ use crate::{AttemptError, ConnectionError, ProxyMetrics};
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without a request after which a connection is closed. It exceeds the usual interval of session renewals.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same time for a connection to another datacenter, which takes five round trips to open.
+const DISTANT_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a class uses the connections of the others after it has failed to open one.
 const BORROW_FOR: Duration = Duration::from_secs(5);
 /// Minimum time between a failed attempt to connect and the next one to the same server, within one class.
@@ -66,35 +68,35 @@ struct ClassLimits {
     streams: u32,
     /// Flow-control window per response: the bytes that may be in transit or buffered for the client.
     window: u32,
+    /// Flow-control window per connection, if it is less than the sum of those of its responses.
+    conn_window_max: u32,
 }
 
 impl RequestClass {
     /// All classes, in the order of their discriminants.
     pub const ALL: [Self; 3] = [Self::Small, Self::Large, Self::Blocking];
 
-    /// Returns the maximum number of concurrent requests.
-    pub const fn capacity(self) -> usize {
-        self.limits().conns * self.limits().streams as usize
-    }
-
-    const fn limits(self) -> ClassLimits {
+    /// Returns the limits for a server in this datacenter, or else in a distant one.
+    ///
+    /// A response needs one round trip per window, so distant servers get larger windows. Their connection windows are then
+    /// capped, which bounds the memory of one datacenter's responses at 640 MiB.
+    const fn limits(self, is_distant: bool) -> ClassLimits {
         const KIB: u32 = 1024;
-        match self {
-            Self::Small => ClassLimits {
-                conns: 4,
-                streams: 1024,
-                window: 64 * KIB,
-            },
-            Self::Large => ClassLimits {
-                conns: 4,
-                streams: 256,
-                window: 256 * KIB,
-            },
-            Self::Blocking => ClassLimits {
-                conns: 32,
-                streams: TUNNEL_STREAMS_MAX - TUNNEL_SPARE_STREAMS,
-                window: 64 * KIB,
-            },
+        const MIB: u32 = 1024 * KIB;
+        const BLOCKING_STREAMS: u32 = TUNNEL_STREAMS_MAX - TUNNEL_SPARE_STREAMS;
+        let (conns, streams, window, conn_window_max) = match (self, is_distant) {
+            (Self::Small, false) => (4, 1024, 64 * KIB, u32::MAX),
+            (Self::Large, false) => (4, 256, 256 * KIB, u32::MAX),
+            (Self::Blocking, false) => (32, BLOCKING_STREAMS, 64 * KIB, u32::MAX),
+            (Self::Small, true) => (4, 1024, MIB, 32 * MIB),
+            (Self::Large, true) => (4, 256, MIB, 64 * MIB),
+            (Self::Blocking, true) => (8, BLOCKING_STREAMS, 256 * KIB, 32 * MIB),
+        };
+        ClassLimits {
+            conns,
+            streams,
+            window,
+            conn_window_max,
         }
     }
 }
@@ -225,6 +227,15 @@ impl ConnPool {
         }
     }
 
+    /// Returns the maximum number of concurrent requests of a class.
+    pub(crate) fn capacity(&self, class: RequestClass) -> usize {
+        self.limits(class).conns * self.limits(class).streams as usize
+    }
+
+    fn limits(&self, class: RequestClass) -> ClassLimits {
+        class.limits(self.destination.is_distant())
+    }
+
     /// Closes the connections for blocking requests, including any that are opened later.
     pub(crate) fn stop(&self) {
         self.stopping.cancel();
@@ -277,7 +288,7 @@ impl ConnPool {
         conns.retain(|conn| {
             !is_closed(conn) && conn.server == server && conn.key_generation == key_generation
         });
-        let has_capacity = |conn: &&Arc<PooledConn>| conn.usage.open() < class.limits().streams as usize;
+        let has_capacity = |conn: &&Arc<PooledConn>| conn.usage.open() < self.limits(class).streams as usize;
         // Fill the earliest connections first, so that later ones become idle and can be closed.
         let conn = conns.iter().find(has_capacity)?;
         Some(self.permit_on(conn))
@@ -302,7 +313,7 @@ impl ConnPool {
             return Ok(permit);
         }
         let count = class_pool.conns.lock().len();
-        if count >= class.limits().conns {
+        if count >= self.limits(class).conns {
             self.metrics.refused.inc();
             return Err(AttemptError::Busy);
         }
@@ -360,7 +371,7 @@ impl ConnPool {
         let opened: Vec<_> = self.opened.lock().iter().filter_map(Weak::upgrade).collect();
         opened.iter().find_map(|conn| {
             let _guard = self.classes[conn.class as usize].conns.lock();
-            let streams = conn.class.limits().streams as usize;
+            let streams = self.limits(conn.class).streams as usize;
             let limit = if class == RequestClass::Small {
                 streams + TUNNEL_SPARE_STREAMS as usize
             } else {
@@ -375,7 +386,7 @@ impl ConnPool {
     fn close_idle(&self, class: RequestClass) {
         let mut conns = self.classes[class as usize].conns.lock();
         let open = |conn: &Arc<PooledConn>| conn.usage.open();
-        let capacity = class.limits().streams as usize;
+        let capacity = self.limits(class).streams as usize;
         while conns.len() > 1
             && conns.iter().map(open).sum::<usize>() <= (conns.len() - 1) * capacity / 2
             && let Some(empty) = conns.iter().rposition(|conn| open(conn) == 0)
@@ -393,12 +404,22 @@ async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn,
         reason: error.to_string(),
         server: None,
     })?;
-    let ClassLimits { streams, window, .. } = class.limits();
+    let ClassLimits {
+        streams,
+        window,
+        conn_window_max,
+        ..
+    } = class.limits(destination.is_distant());
+    let idle_timeout = if destination.is_distant() {
+        DISTANT_IDLE_TIMEOUT
+    } else {
+        IDLE_TIMEOUT
+    };
     let streams = streams + TUNNEL_SPARE_STREAMS;
     let handshake = client::Builder::new()
         .enable_push(false)
         .initial_window_size(window)
-        .initial_connection_window_size(window * streams)
+        .initial_connection_window_size((window * streams).min(conn_window_max))
         .initial_max_send_streams(streams as usize)
         // Do not limit the number of HTTP/2 stream resets. Every API client that disconnects during a
         // response causes a reset, so a high count does not indicate a faulty server.
@@ -416,7 +437,7 @@ async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn,
         let cause = tokio::select! {
             ended = connection => ended.err().map_or_else(|| "connection closed".to_owned(), |error| error.to_string()),
             () = ping_failure(pings, &in_use, &destination, server) => "ping timeout".to_owned(),
-            never = retire_when_idle(pool, class, &in_use) => match never {},
+            never = retire_when_idle(pool, class, &in_use, idle_timeout) => match never {},
             () = stopping.cancelled(), if class == RequestClass::Blocking => "agent is shutting down".to_owned(),
             () = closing.cancelled() => "connection is no longer needed".to_owned(),
         };
@@ -433,11 +454,16 @@ async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn,
     })
 }
 
-/// Removes a connection from the pool once it has been idle for [`IDLE_TIMEOUT`]. That closes it, unless a request has
+/// Removes a connection from the pool once it has been idle for `timeout`. That closes it, unless a request has
 /// just acquired it.
-async fn retire_when_idle(pool: Weak<ConnPool>, class: RequestClass, usage: &Arc<ConnUsage>) -> Infallible {
+async fn retire_when_idle(
+    pool: Weak<ConnPool>,
+    class: RequestClass,
+    usage: &Arc<ConnUsage>,
+    timeout: Duration,
+) -> Infallible {
     loop {
-        tokio::time::sleep(IDLE_TIMEOUT).await;
+        tokio::time::sleep(timeout).await;
         if !usage.was_used.swap(false, Ordering::Relaxed)
             && usage.open() == 0
             && let Some(pool) = pool.upgrade()
@@ -491,7 +517,7 @@ mod tests {
     #[test]
     fn connection_window_covers_all_stream_windows() {
         for class in RequestClass::ALL {
-            let ClassLimits { streams, window, .. } = class.limits();
+            let ClassLimits { streams, window, .. } = class.limits(false);
             let streams = streams + TUNNEL_SPARE_STREAMS;
             assert!(u64::from(streams) * u64::from(window) <= WINDOW_MAX, "{class:?}");
             assert!(streams <= TUNNEL_STREAMS_MAX, "{class:?}");

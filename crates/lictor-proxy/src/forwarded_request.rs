@@ -16,6 +16,8 @@ pub const X_WAITED_MS: HeaderName = HeaderName::from_static("x-lictor-waited-ms"
 pub const X_HOLD_MS: HeaderName = HeaderName::from_static("x-lictor-hold-ms");
 /// The percent-encoded name of the client agent from which a server has the request that it forwards.
 pub const X_ORIGIN_NODE: HeaderName = HeaderName::from_static("x-lictor-origin-node");
+/// The datacenter from which a server that lags has the request that it forwards, if that is another one.
+pub const X_ORIGIN_DATACENTER: HeaderName = HeaderName::from_static("x-lictor-origin-datacenter");
 
 /// The methods of the API's routes.
 static METHODS: [Method; 4] = [Method::GET, Method::PUT, Method::POST, Method::DELETE];

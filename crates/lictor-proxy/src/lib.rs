@@ -1,5 +1,6 @@
 //! Request forwarding. A client agent (an agent that does not run Raft) proxies the requests for cluster state to its
-//! upstream server, and streams the responses back. A server that lags does the same with its leader.
+//! upstream server, and streams the responses back. A server that lags does the same with its leader, and
+//! every server with a server of another datacenter.
 //!
 //! ```text
 //! request ─────┬─ write ──> server   repeated under its identity if the response is lost, or the server changes
@@ -41,11 +42,13 @@ use lictor_telemetry::Counter;
 pub use self::connection_pool::RequestClass;
 use self::connection_pool::{ConnPool, StreamPermit};
 use self::event_stream_body::EventStreamBody;
-pub use self::forwarded_request::{ForwardedRequest, X_HOLD_MS, X_ORIGIN_NODE, X_WAITED_MS, write_request};
+pub use self::forwarded_request::{
+    ForwardedRequest, X_HOLD_MS, X_ORIGIN_DATACENTER, X_ORIGIN_NODE, X_WAITED_MS, write_request,
+};
 use self::http2_exchange::UpstreamBody;
 use self::read_deadline::{ReadDeadline, attempt_late};
 pub use self::request_body::{BodyBudget, ReplayBody};
-pub use self::write::ForwardedWrite;
+pub use self::write::{ForwardedWrite, WritesSince};
 pub use self::write_headers::{attempt_header, decode_identity};
 
 /// Delay between two attempts to forward a request.
@@ -82,6 +85,9 @@ pub enum ForwardError {
     /// The maximum number of forwarded requests is already in flight.
     #[error("too many requests are being forwarded to servers by this client agent, try again later")]
     Busy,
+    /// The maximum number of requests to one other datacenter is already in flight.
+    #[error("too many requests are being forwarded to this datacenter, try again later")]
+    DatacenterBusy,
     /// This agent is shutting down.
     #[error("the agent is shutting down")]
     Stopping,
@@ -119,6 +125,25 @@ impl Proxy {
         }
     }
 
+    /// Returns the maximum number of concurrent requests of a class.
+    pub fn capacity(&self, class: RequestClass) -> usize {
+        self.pool.capacity(class)
+    }
+
+    /// Returns whether a server is currently chosen.
+    pub fn has_server(&self) -> bool {
+        self.destination.server().is_some()
+    }
+
+    /// Returns the error for a request for which there is no capacity.
+    pub fn busy(&self) -> ForwardError {
+        if self.destination.is_distant() {
+            ForwardError::DatacenterBusy
+        } else {
+            ForwardError::Busy
+        }
+    }
+
     /// Aborts forwarded blocking requests and stops retrying. Called at shutdown.
     pub fn stop(&self) {
         self.pool.stop();
@@ -143,7 +168,10 @@ impl Proxy {
         {
             match self.try_read(permit, request, Duration::ZERO).await {
                 Ok((response, _)) => return Ok(box_body(response, guard)),
-                Err(conn_error) => self.before_retry(conn_error, arrived + hold_timeout()).await?,
+                Err(conn_error) => {
+                    self.before_retry(class, conn_error, arrived + hold_timeout())
+                        .await?;
+                }
             }
         }
         // Box this path, so that it does not enlarge the future of the usual read.
@@ -200,7 +228,7 @@ impl Proxy {
             .filter(|_| class == RequestClass::Blocking);
         loop {
             let conn_error = match self.pool.acquire(class, give_up).await {
-                Err(AttemptError::Busy) => return Err(ForwardError::Busy),
+                Err(AttemptError::Busy) => return Err(self.busy()),
                 Err(AttemptError::Connection(conn_error)) => conn_error,
                 // A recovered cluster may have lost the query's index, and would sleep until it gets there again.
                 Ok(_) if cluster.is_some() && cluster != self.destination.cluster() => {
@@ -224,7 +252,7 @@ impl Proxy {
                     conn_error
                 }
             };
-            self.before_retry(conn_error, give_up).await?;
+            self.before_retry(class, conn_error, give_up).await?;
         }
     }
 
@@ -242,12 +270,20 @@ impl Proxy {
         Box::pin(self.try_read(permit, request, request.arrived.elapsed())).await
     }
 
-    async fn before_retry(&self, conn_error: ConnectionError, deadline: Instant) -> Result<(), ForwardError> {
+    async fn before_retry(
+        &self,
+        class: RequestClass,
+        conn_error: ConnectionError,
+        deadline: Instant,
+    ) -> Result<(), ForwardError> {
         if self.pool.is_stopping() {
             return Err(ForwardError::Stopping);
         }
         if let Some(server) = conn_error.server {
             self.destination.report_failure(server);
+        }
+        if let Some(reason) = self.destination.outage(class == RequestClass::Blocking).await {
+            return Err(ForwardError::Failed(reason));
         }
         let no_known_servers = conn_error.server.is_none() && !self.destination.knows_servers();
         if no_known_servers || Instant::now() >= deadline {

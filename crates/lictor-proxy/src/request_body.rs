@@ -49,10 +49,11 @@ struct Source {
 
 impl ReplayBody {
     /// Wraps a body. Without a `budget`, it can be read again only while none of it has been read.
-    pub fn new(unread: UnreadBody, budget: Option<BodyBudget>) -> Self {
+    pub fn new(mut unread: UnreadBody, budget: Option<BodyBudget>) -> Self {
+        let buffered = unread.take_buffered().filter(|data| !data.is_empty());
         let source = Source {
             unread,
-            recorded: Some(SmallVec::new()),
+            recorded: Some(buffered.into_iter().collect()),
             recorded_bytes: 0,
             budget,
             has_ended: false,

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use hyper::{Request, Response, StatusCode};
 use lictor_http_transport::RequestProgress;
 use lictor_node::{AttemptEnd, OutgoingWrite, RPC_HOLD_TIMEOUT, Verdict, WriteIdentity, hold_timeout};
-use lictor_proto::RaftId;
+use lictor_proto::{LogIndex, RaftId};
 
 use crate::connection_pool::StreamPermit;
 use crate::http2_exchange::{UpstreamBody, WriteError};
@@ -33,10 +33,21 @@ pub struct ForwardedWrite {
     pub body: ReplayBody,
     /// The identity of the write, and its attempts so far.
     pub write: OutgoingWrite,
+    /// The source of the committed index in the identity.
+    pub since: WritesSince,
     /// The time from which all attempts count their wait.
     pub arrived: Instant,
     /// The state of the client's connection, if a disconnect shows only as a half-close.
     pub progress: Option<Arc<RequestProgress>>,
+}
+
+/// The source of the committed index that the identity of a write needs.
+#[derive(Debug, Clone, Copy)]
+pub enum WritesSince {
+    /// The cluster of the server to which the write is sent.
+    Destination,
+    /// Another cluster, to which that server passes the write on. Without an index, the write gets no identity.
+    Given(Option<LogIndex>),
 }
 
 /// The state of a write between its attempts.
@@ -118,9 +129,10 @@ impl Proxy {
         loop {
             let permit = match self.pool.acquire(attempts.class, attempts.deadline).await {
                 Ok(permit) => permit,
-                Err(AttemptError::Busy) => return Err(ForwardError::Busy),
+                Err(AttemptError::Busy) => return Err(self.busy()),
                 Err(AttemptError::Connection(error)) => {
-                    self.before_retry(error, attempts.deadline).await?;
+                    self.before_retry(attempts.class, error, attempts.deadline)
+                        .await?;
                     continue;
                 }
             };
@@ -136,10 +148,21 @@ impl Proxy {
                     "the request is too large to send again".to_owned(),
                 ));
             };
-            let Some(identity) = forwarded.write.start(self.destination.writes_since(server)) else {
+            let committed = self
+                .destination
+                .writes_since(server)
+                .and_then(|own| match forwarded.since {
+                    WritesSince::Destination => Some(own),
+                    WritesSince::Given(since) => since,
+                });
+            let Some(identity) = forwarded.write.start(committed) else {
                 let reason = "the server does not deduplicate writes".to_owned();
-                self.before_retry(ConnectionError { reason, server: None }, attempts.deadline)
-                    .await?;
+                self.before_retry(
+                    attempts.class,
+                    ConnectionError { reason, server: None },
+                    attempts.deadline,
+                )
+                .await?;
                 continue;
             };
             let error = match self.attempt(attempts, permit, identity, body).await {
@@ -155,7 +178,8 @@ impl Proxy {
                 }
                 Err(error) => attempts.judge_failure(server, error)?,
             };
-            self.before_retry(error, attempts.deadline).await?;
+            self.before_retry(attempts.class, error, attempts.deadline)
+                .await?;
         }
     }
 

@@ -41,7 +41,7 @@ pub struct Service {
     pub service: String,
     /// Stored and returned, but not used.
     pub sameness_group: String,
-    /// Stored and returned, but not used.
+    /// The datacenters in which to look if this one has no healthy instance.
     pub failover: Failover,
     /// Whether a check in the warning state excludes an instance.
     pub only_passing: bool,
@@ -62,7 +62,7 @@ pub struct Service {
     pub peer: String,
 }
 
-/// The places in which Consul looks if the local datacenter has no healthy instance.
+/// The places in which a query looks if the local datacenter has no healthy instance.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Failover {
@@ -91,6 +91,13 @@ pub struct Dns {
     /// The TTL of the records in Go's duration syntax, or empty to use `dns_config.service_ttl`.
     #[serde(rename = "TTL")]
     pub ttl: String,
+}
+
+impl Service {
+    /// Decodes the criteria that another datacenter has sent for a failover. Returns `None` if the JSON is invalid.
+    pub fn from_json(json: &str) -> Option<Self> {
+        serde_json::from_str(json).ok()
+    }
 }
 
 impl Definition {

@@ -2,6 +2,7 @@
 //! service, and prepared queries. Each function reads one view of the state and does no I/O.
 
 mod definition;
+mod federation;
 mod instances;
 mod template;
 
@@ -12,6 +13,7 @@ use lictor_state::State;
 use uuid::Uuid;
 
 pub use definition::{Definition, Dns, Failover, Service, Target, Template};
+pub use federation::{FailoverResult, fail_over, node_for_wan, service_for_wan};
 pub use instances::{CanRead, Instance, execute, find_node, put_near_first, readable_instances};
 pub use template::check as check_template;
 

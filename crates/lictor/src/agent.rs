@@ -3,6 +3,7 @@
 mod cluster_setup;
 mod consul_import;
 mod dns;
+mod federation;
 mod listeners;
 mod member_settings;
 mod memory_limit;

@@ -333,6 +333,7 @@ pub fn node_config(number: usize, address: Ipv4Addr, expect: usize) -> Result<No
         http_port: free_port()?,
         server_port: free_port()?,
         serf_lan_port: free_port()?,
+        serf_wan_port: free_port()?,
         bootstrap_expect: expect,
         retry_join: Vec::new(),
         namespace: None,
@@ -342,6 +343,11 @@ pub fn node_config(number: usize, address: Ipv4Addr, expect: usize) -> Result<No
 /// Returns the address that other agents use to join this node.
 pub fn join_address(node_config: &NodeConfig) -> String {
     format!("{}:{}", node_config.address, node_config.serf_lan_port)
+}
+
+/// Returns the address that other datacenters use to join this server.
+pub fn wan_address(node_config: &NodeConfig) -> String {
+    format!("{}:{}", node_config.address, node_config.serf_wan_port)
 }
 
 /// Reads a server's keys, KV index and sessions from its local state, using stale reads.

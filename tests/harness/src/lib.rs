@@ -8,6 +8,7 @@
 //! Server ── process, ports and data directory; killed by PID on drop
 //!   └─ Client ── blocking HTTP/1.1 client that preserves header case
 //! Cluster ── several servers; waits for a leader and convergence, prints logs on failure
+//! Federation ── several clusters as datacenters, with a firewall and cuts between them
 //! Network ── a network namespace for each node, and a router that drops selected traffic
 //! Cli ── runs client commands against a server, with pipes
 //! Terminal ── a process with a pseudo-terminal on all three streams
@@ -32,6 +33,7 @@ mod client;
 mod cluster;
 mod crash_history;
 mod fake_s3;
+mod federation;
 mod network;
 mod open_files;
 mod ports;
@@ -47,9 +49,10 @@ mod write_workload;
 pub use bank_workload::Bank;
 pub use cli::{Cli, RunningCommand, format_time};
 pub use client::{Client, Response, exchange};
-pub use cluster::{Cluster, join_address, node_config, wipe_data_dir};
+pub use cluster::{Cluster, join_address, node_config, wan_address, wipe_data_dir};
 pub use crash_history::{Effect, History, LockClaim, Row, Rows, check_counter};
 pub use fake_s3::FakeS3;
+pub use federation::Federation;
 pub use network::{Flow, Network};
 pub use open_files::has_open_files;
 pub use ports::free_port;

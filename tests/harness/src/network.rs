@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::cluster::{Cluster, node_config};
 use crate::ports::free_port;
+use crate::server::NodeConfig;
 
 /// Number of addresses per test network. The first four belong to the link between the test and the router.
 const SUBNET_SIZE: u8 = 64;
@@ -206,9 +207,13 @@ impl Network {
             )
         };
         // Both ends of a connection may be listed.
-        let rules: BTreeSet<_> = directions.map(rule).collect();
+        self.run_on_router(directions.map(rule).collect::<BTreeSet<_>>())
+    }
+
+    /// Runs `ip` commands in the router's namespace. Each ends with a line feed.
+    pub(crate) fn run_on_router(&self, commands: impl IntoIterator<Item = String>) -> Result<()> {
         let batch = tempfile::NamedTempFile::new()?;
-        std::fs::write(&batch, String::from_iter(rules))?;
+        std::fs::write(&batch, String::from_iter(commands))?;
         ip(&format!("-n {} -batch {}", self.router(), batch.path().display()))
     }
 
@@ -230,14 +235,16 @@ impl Network {
     ///
     /// Returns an error if no port is free.
     pub fn cluster(&self, expect: usize) -> Result<Cluster> {
-        let node_configs = (0..self.servers)
-            .map(|number| {
-                let mut node_config = node_config(number.into(), self.server(number), expect)?;
-                node_config.namespace = Some(self.namespace(number));
-                Ok(node_config)
-            })
-            .collect::<Result<Vec<_>>>()?;
-        Ok(Cluster::from_configs(node_configs))
+        let node_configs =
+            (0..usize::from(self.servers)).map(|number| self.node_config(number, number, expect));
+        Ok(Cluster::from_configs(node_configs.collect::<Result<_>>()?))
+    }
+
+    /// Creates the configuration of the node with this number in the namespace `host`.
+    pub(crate) fn node_config(&self, host: usize, number: usize, expect: usize) -> Result<NodeConfig> {
+        let mut node_config = node_config(number, self.host_address(host)?, expect)?;
+        node_config.namespace = Some(self.namespace(u8::try_from(host)?));
+        Ok(node_config)
     }
 }
 

@@ -119,6 +119,8 @@ pub struct NodeConfig {
     pub server_port: u16,
     /// The Serf LAN port, which other agents use to join.
     pub serf_lan_port: u16,
+    /// The Serf WAN port, which other datacenters use.
+    pub serf_wan_port: u16,
     /// The value of `-bootstrap-expect`.
     pub bootstrap_expect: usize,
     /// The `-retry-join` addresses, as `host:port`.
@@ -140,20 +142,18 @@ impl NodeConfig {
             http_port: free_port()?,
             server_port: free_port()?,
             serf_lan_port: free_port()?,
+            serf_wan_port: free_port()?,
             bootstrap_expect: 1,
             retry_join: Vec::new(),
             namespace: None,
         })
     }
 
-    fn hcl(&self) -> Result<String> {
-        Ok(format!(
+    fn hcl(&self) -> String {
+        format!(
             "ports {{\n http = {}\n server = {}\n serf_lan = {}\n serf_wan = {}\n dns = -1\n grpc = -1\n grpc_tls = -1\n}}\n",
-            self.http_port,
-            self.server_port,
-            self.serf_lan_port,
-            free_port()?
-        ))
+            self.http_port, self.server_port, self.serf_lan_port, self.serf_wan_port
+        )
     }
 }
 
@@ -620,7 +620,7 @@ fn arguments(node_config: &NodeConfig, options: &ServerOptions, data_dir: &Path)
                 .to_owned(),
         );
     }
-    args.extend(["-hcl".to_owned(), node_config.hcl()?]);
+    args.extend(["-hcl".to_owned(), node_config.hcl()]);
     for other in &node_config.retry_join {
         args.extend(["-retry-join".to_owned(), other.clone()]);
     }

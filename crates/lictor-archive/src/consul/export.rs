@@ -30,6 +30,7 @@ use crate::{SnapshotContents, SnapshotMetadata};
 pub struct ConsulExport {
     state: State,
     meta: SnapshotMetadata,
+    nodeless_sessions: u64,
 }
 
 impl ConsulExport {
@@ -39,9 +40,20 @@ impl ConsulExport {
     ///
     /// Returns an error if a value cannot be read or the size does not fit in an `i64`.
     pub fn new(contents: SnapshotContents) -> io::Result<Self> {
-        // Consul would never release the remaining locks of an invalidated session, so release them now.
         let mut state = contents.state;
         let (index, term) = state.applied();
+        // Consul has no sessions without a node. End them, so that no key stays locked by a session that does not exist.
+        let nodeless = state.sessions().filter(|session| session.is_nodeless);
+        let nodeless: Vec<_> = nodeless.map(|session| session.id.clone()).collect();
+        let nodeless_sessions = nodeless.len() as u64;
+        for id in nodeless {
+            let destroy = Command::SessionDestroy(lictor_proto::v1::SessionDestroy {
+                id,
+                ..Default::default()
+            });
+            state.apply(index, term, &destroy, &mut Effects::default());
+        }
+        // Consul would never release the remaining locks of an invalidated session, so release them now.
         while state.needs_cleanup() {
             state.apply(
                 index,
@@ -52,6 +64,7 @@ impl ConsulExport {
         }
         let mut export = Self {
             state,
+            nodeless_sessions,
             meta: SnapshotMetadata {
                 version: CONSUL_VERSION,
                 ..contents.meta
@@ -69,7 +82,11 @@ impl ConsulExport {
     /// Returns a description and a count for each kind of data that the export omits because Consul cannot
     /// represent it.
     pub fn skipped(&self) -> Vec<(&'static str, u64)> {
-        let mut counts = BTreeMap::new();
+        let nodeless = (
+            "sessions from other datacenters, with their locks",
+            self.nodeless_sessions,
+        );
+        let mut counts = BTreeMap::from_iter(Some(nodeless).filter(|(_, count)| *count > 0));
         let mut add = |label, is_present| {
             if is_present {
                 *counts.entry(label).or_default() += 1;

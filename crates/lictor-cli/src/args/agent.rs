@@ -10,7 +10,7 @@ use lictor_config::{ConfigFormat, ConfigSources};
 use serde_json::{Map, Value, json};
 
 /// The headings of the help, with the flags under each. The help omits the other flags, which have no effect.
-const HELP_GROUPS: [(&str, &str); 8] = [
+const HELP_GROUPS: [(&str, &str); 9] = [
     (
         "Configuration",
         "dev config-file config-dir config-format hcl auto-reload-config data-dir pid-file",
@@ -22,7 +22,11 @@ const HELP_GROUPS: [(&str, &str); 8] = [
     ),
     (
         "Traffic between agents",
-        "bind advertise advertise-wan server-port serf-lan-bind serf-lan-port",
+        "bind advertise server-port serf-lan-bind serf-lan-port",
+    ),
+    (
+        "Other datacenters",
+        "retry-join-wan join-wan retry-interval-wan retry-max-wan advertise-wan serf-wan-bind serf-wan-port",
     ),
     (
         "HTTP API and web UI",
@@ -367,7 +371,7 @@ mod tests {
 
         for flag in command.get_arguments() {
             let help = flag.get_help().expect("every flag has help").to_string();
-            let is_ignored = ["and ignored", "Has no effect", "Alias of retry_join_wan"]
+            let is_ignored = ["and ignored", "Has no effect"]
                 .iter()
                 .any(|phrase| help.contains(phrase));
             assert_eq!(flag.is_hide_set(), is_ignored, "{}: {help}", flag.get_id());

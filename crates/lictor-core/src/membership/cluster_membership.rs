@@ -7,6 +7,8 @@ use lictor_proto::{LogIndex, RaftId};
 use lictor_raft::{LogEntry, Membership};
 use prost::Message as _;
 
+use crate::federation::table::FederationTable;
+
 /// Maximum number of operator-removed servers that are remembered. A server that was evicted from this list
 /// can rejoin like any other.
 const REMOVED_MAX: usize = 256;
@@ -25,6 +27,7 @@ pub struct ClusterMembership {
     /// Former members whose names no member has taken, oldest first.
     departed: Vec<ServerRow>,
     version: u32,
+    federation: FederationTable,
 }
 
 /// A server's build is too old for the cluster version.
@@ -55,11 +58,14 @@ impl ClusterMembership {
     }
 
     /// Returns the membership for recovery from quorum loss: `server` is the only member, and the autopilot
-    /// settings are kept.
+    /// settings and the other datacenters are kept.
     #[must_use]
     pub fn with_sole_member(&self, server: ServerRow) -> Self {
+        let mut federation = self.federation.clone();
+        federation.retain_members(|_| false);
         Self {
             autopilot: self.autopilot.clone(),
+            federation,
             ..Self::initial([server])
         }
     }
@@ -90,11 +96,13 @@ impl ClusterMembership {
             removed: stored.removed_by_operator,
             departed: stored.departed,
             version: stored.cluster_version,
+            federation: FederationTable::from_rows(stored.datacenters, stored.wan_addresses),
         })
     }
 
     /// Encodes the membership for storage. The encoding is deterministic.
     pub fn encode(&self) -> Vec<u8> {
+        let (datacenters, wan_addresses) = self.federation.to_rows();
         Members {
             raft: self.members.encode().into(),
             servers: self.servers.values().cloned().collect(),
@@ -102,6 +110,8 @@ impl ClusterMembership {
             removed_by_operator: self.removed.clone(),
             departed: self.departed.clone(),
             cluster_version: self.version,
+            datacenters,
+            wan_addresses,
         }
         .encode_to_vec()
     }
@@ -204,6 +214,11 @@ impl ClusterMembership {
         self.autopilot.as_ref()
     }
 
+    /// Returns the other datacenters.
+    pub fn federation(&self) -> &FederationTable {
+        &self.federation
+    }
+
     /// Returns the membership after `entry`, for reading the log of a stopped server. Returns `None` if the
     /// entry is not a membership change.
     pub fn after_entry(&self, entry: &LogEntry) -> Option<Self> {
@@ -217,6 +232,7 @@ impl ClusterMembership {
         let mut servers = self.servers.clone();
         let mut autopilot = self.autopilot.clone();
         let mut removed = self.removed.clone();
+        let mut federation = self.federation.clone();
         let (mut version, mut is_applied) = (self.version, true);
         // Decoding the change's context should not fail: one written by an incompatible build is rejected
         // before this point.
@@ -225,6 +241,10 @@ impl ClusterMembership {
             servers.extend(context.servers.into_iter().map(|server| (server.raft_id, server)));
             removed.extend(context.removed_by_operator);
             version = version.max(context.cluster_version);
+            context
+                .federation
+                .into_iter()
+                .for_each(|change| federation.apply(change));
             if let Some(set) = context.autopilot {
                 is_applied = set_autopilot(&mut autopilot, set, index);
             }
@@ -235,6 +255,7 @@ impl ClusterMembership {
             .filter(|server| !members.contains(RaftId(server.raft_id)));
         departed.extend(leaving.cloned());
         servers.retain(|&id, _| members.contains(RaftId(id)));
+        federation.retain_members(|id| servers.contains_key(&id));
         departed.retain(|old| !servers.contains_key(&old.raft_id));
         // A replaced server must stay out. It could otherwise take its place back while its successor restarts.
         let is_replaced =
@@ -251,6 +272,7 @@ impl ClusterMembership {
             removed,
             departed,
             version,
+            federation,
         };
         (changed, is_applied)
     }

@@ -128,7 +128,7 @@ impl MonitoredNodes {
             .filter(|node| {
                 !state
                     .sessions_of_node(&node.node)
-                    .any(|session| session.ttl_ms > 0)
+                    .any(|session| session.ttl_ms > 0 && !session.is_nodeless)
             })
             .map(|node| (NodeKind::FormerServer, node));
         let servers = members.chain(former).map(|(kind, node)| {

@@ -44,6 +44,8 @@ pub struct Options {
     pub discovery_max_stale: Duration,
     /// Whether `?cached` is ignored (the opposite of Consul's `http_config.use_cache`).
     pub ignores_cached: bool,
+    /// Whether results from other datacenters have their WAN addresses (Consul's `translate_wan_addrs`).
+    pub translate_wan_addrs: bool,
     /// Origins that may read responses (CORS).
     pub cors: Cors,
     /// Host names that loopback clients may use in the `Host` header.

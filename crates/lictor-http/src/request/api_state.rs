@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use futures_util::future::Either;
-use lictor_agent::Agent;
+use lictor_agent::{Agent, Tokens};
 use lictor_http_transport::ConnectionMetrics;
 use lictor_metrics::{Collector, RequestMetrics, RouteLabel};
 use lictor_node::{Node, QueueStats, RPC_HOLD_TIMEOUT, TooManyWaiters, Topic};
@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use super::acl::{Acl, RequestAuthorizer};
 use super::api_options::Options;
 use super::audit::Audit;
+use super::datacenters::Datacenters;
 use super::effects::{GuardedAgent, GuardedNode};
 use super::limits::Limits;
 use super::rate_limit::{RateClass, RateLimiter};
@@ -48,6 +49,7 @@ type MetricSource = Box<dyn Fn(&mut MetricsEncoder) + Send + Sync>;
 pub(crate) struct ApiState {
     pub(crate) node: GuardedNode,
     pub(crate) agent: GuardedAgent,
+    agent_tokens: Arc<Tokens>,
     options: ArcSwap<Options>,
     pub(crate) limits: Limits,
     pub(crate) acl: Acl,
@@ -64,6 +66,7 @@ pub(crate) struct ApiState {
     pub(crate) metrics: RequestMetrics,
     pub(crate) connections: Arc<ConnectionMetrics>,
     pub(crate) forwarding: Arc<ProxyMetrics>,
+    pub(crate) datacenters: Datacenters,
     pub(crate) metric_sources: Mutex<Vec<MetricSource>>,
     pub(crate) writer_pool: WriterPool,
     pub(crate) rate_limiter: RateLimiter,
@@ -89,6 +92,7 @@ impl ApiState {
         let writer_pool = WriterPool::start(Some(lictor_node::NodeReader::clone(&node)))?;
         Ok(Self {
             node: GuardedNode::new(node),
+            agent_tokens: Arc::clone(agent.tokens()),
             agent: GuardedAgent::new(agent),
             options: ArcSwap::from_pointee(options),
             limits,
@@ -104,6 +108,7 @@ impl ApiState {
             metrics: RequestMetrics::new(routes),
             connections: Arc::default(),
             forwarding: Arc::default(),
+            datacenters: Datacenters::default(),
             metric_sources: Mutex::default(),
             writer_pool,
             rate_limiter: RateLimiter::default(),
@@ -145,17 +150,24 @@ impl ApiState {
         }
     }
 
-    /// On a client agent, returns the default token to attach to requests that have none. The servers may require it
+    /// Returns the default token to attach to forwarded requests that have none. The servers may require it
     /// even if the agent has ACLs disabled. As in Consul, such an agent does not use it for the ACL endpoints, which
     /// would reveal its secret.
     pub(crate) fn default_token_to_forward(&self, path: &str) -> Option<String> {
-        let secret = self.node.is_client().then(|| self.agent.default_token());
+        let secret = Some(self.agent.default_token());
         let is_acl_endpoint = || {
             percent_encoding::percent_decode_str(path)
                 .take(8)
                 .eq(*b"/v1/acl/")
         };
         secret.filter(|secret| !secret.is_empty() && (self.acl.is_enabled() || !is_acl_endpoint()))
+    }
+
+    /// Returns `secret`, unless it must not be sent to another datacenter.
+    pub(crate) fn token_for_other_datacenters(&self, secret: Option<String>) -> Option<String> {
+        secret.filter(|secret| {
+            !secret.is_empty() && !lictor_auth::stays_in_datacenter(&self.node, &self.agent_tokens, secret)
+        })
     }
 
     /// Marks the server as shutting down, so that blocking queries return immediately.

@@ -22,6 +22,7 @@ use crate::request::acl::{Access, Permit, ReadScope, RequestAuthorizer, Resource
 use crate::request::api_state::ApiState;
 use crate::request::body;
 use crate::request::cache_control::CacheControl;
+use crate::request::datacenters::{DatacenterResponse, SizeLimits, TRANSLATE_PARAM};
 use crate::request::enterprise_params::EnterpriseHeaders;
 use crate::request::form_body;
 use crate::request::position::Cursor;
@@ -29,7 +30,7 @@ use crate::request::query_string::Query;
 use crate::request::rate_limit::{self, RateClass, X_ABOVE_RPC_RATE};
 use crate::request::read_options::{ReadOptions, parse_blocking_options, parse_read_options};
 use crate::request::response_cache::{Lookup, QueryKey, Version};
-use crate::request::route::{Leader, Route};
+use crate::request::route::{Datacenter, Leader, Route};
 use crate::response::error::ApiError;
 use crate::response::rendering::X_BASE;
 use crate::response::reply::{BodyFormat, Indent};
@@ -59,6 +60,15 @@ impl Verb {
             hyper::Method::POST => Some(Self::Post),
             hyper::Method::DELETE => Some(Self::Delete),
             _ => None,
+        }
+    }
+
+    pub(crate) fn method(self) -> hyper::Method {
+        match self {
+            Self::Get => hyper::Method::GET,
+            Self::Put => hyper::Method::PUT,
+            Self::Post => hyper::Method::POST,
+            Self::Delete => hyper::Method::DELETE,
         }
     }
 
@@ -128,6 +138,17 @@ pub(crate) struct StreamRead {
     pub(crate) wait: Duration,
 }
 
+/// The parts of a request that matter only if it travels between agents.
+#[derive(Debug, Default)]
+struct Forwarding {
+    /// The value of the forwarding agent's [`X_BASE`].
+    base: Option<Uuid>,
+    /// The limits that another datacenter has sent.
+    size_limits: Option<SizeLimits>,
+    /// The token of a request that an agent with ACLs disabled sends on. The receivers may still require it.
+    unchecked_secret: Option<String>,
+}
+
 /// The context of one request, passed to its handler.
 #[expect(
     clippy::struct_excessive_bools,
@@ -159,10 +180,8 @@ pub(crate) struct RequestContext {
     pub(crate) caller: Caller,
     /// Whether a client agent has set [`X_ABOVE_RPC_RATE`].
     is_above_rpc_rate: bool,
-    /// The value of that agent's [`X_BASE`]. Boxed to keep other requests small.
-    base: Option<Box<Uuid>>,
-    /// The token of a write at a client agent that has ACLs disabled. The servers may still require it.
-    unchecked_secret: Option<Box<str>>,
+    /// Boxed to keep other requests small.
+    forwarding: Option<Box<Forwarding>>,
     /// The form encoding of the body, if it is a form.
     form: Option<form_body::Encoding>,
     /// Leader status from the read barrier (the wait for the requested consistency) that
@@ -187,6 +206,17 @@ impl RequestContext {
             Verb::Get => RequestAuthorizer::for_read(&api.acl, secret),
             _ => RequestAuthorizer::new(&api.acl, secret),
         };
+        let is_client = api.node.is_client();
+        // The failover of a prepared query has addresses.
+        let may_send_on = if is_client {
+            verb != Verb::Get
+        } else {
+            route.policy.datacenter == Datacenter::All || route.has_addresses
+        };
+        let default_token = || api.default_token_to_forward(route.path).filter(|_| !is_client);
+        let unchecked_secret = (!api.acl.is_enabled() && may_send_on)
+            .then(|| token(Query::new(query), headers).or_else(default_token))
+            .flatten();
         Self {
             route,
             verb,
@@ -205,10 +235,12 @@ impl RequestContext {
             replay: None,
             caller: Caller::Unix,
             is_above_rpc_rate: false,
-            base: None,
-            unchecked_secret: (verb != Verb::Get && !api.acl.is_enabled() && api.node.is_client())
-                .then(|| token(Query::new(query), headers).map(String::into_boxed_str))
-                .flatten(),
+            forwarding: unchecked_secret.map(|secret| {
+                Box::new(Forwarding {
+                    unchecked_secret: Some(secret),
+                    ..Forwarding::default()
+                })
+            }),
             // Read requests have no meaningful body.
             form: (verb != Verb::Get)
                 .then(|| form_body::Encoding::from_headers(headers))
@@ -222,7 +254,13 @@ impl RequestContext {
     pub(crate) fn sent_by(mut self, caller: &Caller, headers: &HeaderMap) -> Self {
         self.is_above_rpc_rate = caller.is_agent() && headers.contains_key(X_ABOVE_RPC_RATE);
         let base = caller.agent().and_then(|_| headers.get(X_BASE));
-        self.base = base.and_then(|base| Uuid::try_parse_ascii(base.as_bytes()).ok().map(Box::new));
+        let base = base.and_then(|base| Uuid::try_parse_ascii(base.as_bytes()).ok());
+        let size_limits = caller.foreign().and_then(|_| SizeLimits::from_headers(headers));
+        if base.is_some() || size_limits.is_some() {
+            let forwarding = self.forwarding.get_or_insert_default();
+            forwarding.base = base;
+            forwarding.size_limits = size_limits;
+        }
         self.caller = caller.clone();
         self
     }
@@ -250,8 +288,7 @@ impl RequestContext {
             authz: self.authz.fork_for_read(),
             caller: self.caller.clone(),
             is_above_rpc_rate: self.is_above_rpc_rate,
-            base: None,
-            unchecked_secret: None,
+            forwarding: None,
             form: None,
             read_meta: None,
             body: None,
@@ -308,7 +345,7 @@ impl RequestContext {
             reader: &self.authz,
             is_woken,
             accepts_gzip: format.gzip,
-            base: self.base.as_deref().copied(),
+            base: self.forwarding.as_ref().and_then(|forwarding| forwarding.base),
             max_bytes: self.api.limits.cached_list_max_bytes,
         })
     }
@@ -418,7 +455,7 @@ impl RequestContext {
         if self.is_above_rpc_rate {
             return Err(rate_limit::rpc_rate_exceeded());
         }
-        self.api.admit_rate(self.caller.is_agent(), Some(class))
+        self.api.admit_rate(self.caller.is_member(), Some(class))
     }
 
     /// Applies the rate limits for writes, but admits a request above them if it renews or releases something that
@@ -442,9 +479,32 @@ impl RequestContext {
 
     /// Returns the secret of this write's token, even if this client agent does not check tokens itself.
     pub(crate) fn secret_for_servers(&self) -> &str {
-        self.unchecked_secret
-            .as_deref()
+        self.forwarding
+            .as_ref()
+            .and_then(|forwarding| forwarding.unchecked_secret.as_deref())
             .unwrap_or_else(|| self.authz.secret())
+    }
+
+    /// Sends this request to all other datacenters, with `target` as its path and query. A request from another datacenter is not
+    /// sent on.
+    pub(crate) async fn send_to_other_datacenters(
+        &self,
+        target: &str,
+        body: Bytes,
+    ) -> Vec<DatacenterResponse> {
+        let mut request = hyper::Request::builder().method(self.verb.method()).uri(target);
+        if let Some(secret) = self
+            .api
+            .token_for_other_datacenters(Some(self.secret_for_servers().to_owned()))
+        {
+            request = request.header(X_TOKEN, secret);
+        }
+        match request.body(body) {
+            Ok(request) if self.caller.foreign().is_none() => {
+                self.api.datacenters.send_to_all(&self.api.node, request).await
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// Returns the authorizer for this request's token.
@@ -545,13 +605,20 @@ impl RequestContext {
         present.map_or(Ok(()), |name| Err(self.route.unsupported(self.verb, name)))
     }
 
-    /// Checks that the request targets the local datacenter.
-    ///
-    /// # Errors
-    ///
-    /// Returns 500 `No path to datacenter` for any other datacenter.
-    pub(crate) fn check_datacenter(&self) -> Result<(), ApiError> {
-        check_datacenter(self.query(), &self.api)
+    /// Returns the limits on the size of a value and of a transaction. For a request from another datacenter, they are that
+    /// datacenter's, as in Consul.
+    pub(crate) fn size_limits(&self) -> SizeLimits {
+        (self
+            .forwarding
+            .as_ref()
+            .and_then(|forwarding| forwarding.size_limits))
+        .unwrap_or_else(|| SizeLimits::of(&self.api.limits))
+    }
+
+    /// Returns whether results from `datacenter` get their WAN addresses, because the client's agent is in another one and has
+    /// `translate_wan_addrs` set.
+    pub(crate) fn translates_addresses_of(&self, datacenter: &str) -> bool {
+        (self.query().non_empty(TRANSLATE_PARAM)).is_some_and(|asked| asked != datacenter)
     }
 
     /// Returns the declared body length, or `None` for a chunked body.
@@ -597,7 +664,10 @@ impl RequestContext {
         let body = match (self.take_body(), self.replay.take()) {
             (Some(body), _) => Either::Left(body),
             (None, Some(replay)) => Either::Right(replay.1),
-            (None, None) => return Ok(Bytes::new()),
+            (None, None) => match self.body.take() {
+                Some(buffered) => Either::Right(ReplayBody::new(buffered, None)),
+                None => return Ok(Bytes::new()),
+            },
         };
         body::read(body, limit_bytes, self.api.limits.body_grace, self.route.body).await
     }
@@ -613,16 +683,6 @@ pub(crate) fn body_format(query: Query<'_>, parsed_headers: ParsedHeaders, api: 
     BodyFormat {
         indent,
         gzip: parsed_headers.gzip,
-    }
-}
-
-/// Implements [`RequestContext::check_datacenter`]. An empty name means the local datacenter, and
-/// `?datacenter` takes precedence over `?dc`.
-pub(crate) fn check_datacenter(query: Query<'_>, api: &ApiState) -> Result<(), ApiError> {
-    let requested = query.non_empty("datacenter").or_else(|| query.non_empty("dc"));
-    match requested {
-        Some(name) if *name != *api.node.identity().datacenter => Err(ApiError::no_path_to_datacenter()),
-        _ => Ok(()),
     }
 }
 
@@ -646,7 +706,8 @@ pub(crate) fn token(query: Query<'_>, headers: &HeaderMap) -> Option<String> {
 pub(crate) fn apply_agent_default_token(api: &ApiState, is_from_agent: bool, parts: &mut Parts) {
     if is_from_agent {
         parts.headers.insert(X_FROM_AGENT, HeaderValue::from_static(""));
-    } else if let Some(secret) = api.default_token_to_forward(parts.uri.path())
+    } else if api.node.is_client()
+        && let Some(secret) = api.default_token_to_forward(parts.uri.path())
         && token(
             Query::new(parts.uri.query().unwrap_or_default().as_bytes()),
             &parts.headers,

@@ -16,6 +16,7 @@ use lictor_agent::{
 use lictor_node::{
     AddMemberError, AutopilotConfig, JoinError, KeyringChange, KeyringResponse, LockAttempt, LockRequest,
     NewMember, Node, NodeReader, Precondition, ProposeError, RestoreError, SnapshotUpload, UpstreamError,
+    WanMember,
 };
 use lictor_proto::v1::{NodeRow, SessionRow};
 use lictor_proto::{Command, RaftId, SessionId};
@@ -86,6 +87,7 @@ impl GuardedNode {
         async fn change_cluster_keys(change: KeyringChange) -> Vec<KeyringResponse>;
         async fn join_at(contact: &str) -> Result<(), UpstreamError>;
         async fn join_server(contact: &str) -> Result<(), JoinError>;
+        async fn join_wan(contact: &str) -> Result<(), JoinError>;
         async fn leave_as_client_agent() -> Result<(), UpstreamError>;
         async fn leave_as_server() -> Result<(), ProposeError>;
     }
@@ -93,6 +95,7 @@ impl GuardedNode {
     require_permit_on_retry! {
         async fn deregister(node: &str) -> ();
         async fn force_leave(id: RaftId) -> ();
+        async fn force_leave_wan(member: &WanMember, prune: bool) -> ();
         async fn remove_agent(node: NodeRow) -> ();
         async fn remove_member(id: RaftId) -> ();
         async fn request_leadership_transfer(to: Option<RaftId>) -> ();

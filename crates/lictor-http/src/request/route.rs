@@ -42,6 +42,8 @@ pub(crate) struct Route {
     /// repeat would be checked against.
     pub(crate) removal_reply: Option<(Verb, fn() -> Reply)>,
     pub(crate) max_stale: MaxStale,
+    /// Whether `translate_wan_addrs` applies to the results of a read.
+    pub(crate) has_addresses: bool,
     /// If reads support `?cached`, the text with which their path must end. It is usually empty.
     pub(crate) cached_suffix: Option<&'static str>,
     pub(crate) enterprise: EnterpriseCheck,
@@ -54,6 +56,7 @@ pub(crate) struct Route {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Policy {
     pub(crate) runs_on: RunsOn,
+    pub(crate) datacenter: Datacenter,
     pub(crate) leader: Leader,
     pub(crate) keys: Keys,
     pub(crate) audit: Audited,
@@ -73,6 +76,19 @@ pub(crate) enum RunsOn {
     /// A server, and the request or its response contains cluster keys. It is forwarded only between agents that
     /// may exchange them. `allow_write_http_from` also restricts its reads, because a key gives full access.
     KeyHolder,
+}
+
+/// The datacenter that executes a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Datacenter {
+    /// That of the agent that the API client contacted, whatever `?dc` says. Another datacenter cannot use the route.
+    Own,
+    /// The one that `?dc` names.
+    Named,
+    /// The one that `Datacenter` in the JSON body names, or else the one that `?dc` names.
+    InBody,
+    /// Like `Own`, but the handler also sends the request to the other datacenters, which do not send it on.
+    All,
 }
 
 /// The leader's part in authorizing a request on a server.

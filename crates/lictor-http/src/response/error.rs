@@ -78,7 +78,7 @@ impl ApiError {
 
     /// Creates the 500 error for a request that targets another datacenter.
     pub(crate) fn no_path_to_datacenter() -> Self {
-        Self::internal("No path to datacenter")
+        Self::internal(lictor_node::NO_PATH_MESSAGE)
     }
 
     /// Adds the index headers that Consul sends with a failed session, catalog or health read.

@@ -83,7 +83,6 @@ fn decode_error(kind: &str, cause: &dyn std::fmt::Display) -> ApiError {
 
 fn authorize_write(ctx: &RequestContext) -> Result<Permit, ApiError> {
     ctx.reject_enterprise_params()?;
-    ctx.check_datacenter()?;
     ctx.permit(Resource::Acl)
 }
 
@@ -126,8 +125,6 @@ async fn read<T: Serialize>(
     find: impl Fn(&State) -> Option<T>,
 ) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    ctx.check_datacenter()
-        .map_err(ApiError::with_failed_read_headers)?;
     ctx.authorize(Resource::Acl, Access::Read)
         .map_err(ApiError::with_failed_read_headers)?;
     read_authorized(ctx, options, area, missing, find).await

@@ -9,6 +9,7 @@ use lictor_filter::{Field, Filter, Row, Validate, catalog};
 use lictor_node::{Consistency, Topic};
 use lictor_proto::Command;
 use lictor_proto::v1::{Deregister, NodeRow, Register, ServiceRow};
+use lictor_query::{node_for_wan, service_for_wan};
 use lictor_state::{Outcome, State, WatchScope};
 use serde::Serialize;
 
@@ -28,11 +29,14 @@ use crate::wire::json;
 mod request;
 
 /// Maximum body size of a catalog registration.
-const BODY_MAX_BYTES: usize = 512 * 1024;
+pub(crate) const BODY_MAX_BYTES: usize = 512 * 1024;
 
-/// Handles `GET /v1/catalog/datacenters`: returns only the local datacenter.
+/// Handles `GET /v1/catalog/datacenters`: returns this datacenter, and then the others by round-trip time.
 pub(crate) async fn datacenters(ctx: RequestContext) -> Result<Reply, ApiError> {
-    let reply = Reply::json(&[&ctx.api.node.identity().datacenter]);
+    let others = ctx.api.node.datacenters();
+    let names = std::iter::once(&*ctx.api.node.identity().datacenter)
+        .chain(others.iter().map(|other| &**other.name()));
+    let reply = Reply::json(&names.collect::<Vec<_>>());
     Ok(with_cache_headers(&ctx, ctx.authz(), reply))
 }
 
@@ -75,7 +79,8 @@ pub(crate) async fn nodes(ctx: RequestContext) -> Result<Reply, ApiError> {
                         }
                         let write = |text: &mut _| {
                             if selector.matches(&**node) {
-                                json::push(text, &wire::catalog_json::Node::from_row(node));
+                                let node = node_for_wan(node, selector.is_translated);
+                                json::push(text, &wire::catalog_json::Node::from_row(&node));
                             }
                         };
                         out.reusable_entry((&node.node, node.modify_index), write).await;
@@ -158,7 +163,9 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
                         };
                         let write = |text: &mut _| {
                             if selector.matches(&catalog::CatalogService { node, service }) {
-                                json::push(text, &CatalogService::from_rows(node, service));
+                                let node = node_for_wan(node, selector.is_translated);
+                                let service = service_for_wan(service, selector.is_translated);
+                                json::push(text, &CatalogService::from_rows(&node, &service));
                             }
                         };
                         let version = (&node.node, node.modify_index, &service.id, service.modify_index);
@@ -189,7 +196,7 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
             let Some(node) = find_node(&ctx, state, &name) else {
                 return Reply::json(&());
             };
-            let head = node_prefix(node, b'{');
+            let head = node_prefix(&node_for_wan(node, params.selector.is_translated), b'{');
             let (state, selector, node) = (Arc::clone(state), Arc::clone(&params.selector), Arc::clone(node));
             json_list_encoder::embedded_json_array(head, "}}", async move |mut out: ListWriter| {
                 let mut services: Vec<_> = state.services_of_node(&node.node).collect();
@@ -199,7 +206,11 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
                     // its name.
                     let is_readable = selector.reader.can_read(Resource::Service(&service.id));
                     out.row(is_readable && selector.includes_service(service), |text| {
-                        push_member(text, &service.id, &Service::for_list(service));
+                        push_member(
+                            text,
+                            &service.id,
+                            &Service::for_list(&service_for_wan(service, selector.is_translated)),
+                        );
                     })
                     .await;
                 }
@@ -234,18 +245,23 @@ pub(crate) async fn node_services(ctx: RequestContext) -> Result<Reply, ApiError
             };
             let has_filter = ctx.query().non_empty("filter").is_some();
             if !has_filter && !state.services_of_node(&node.node).any(is_listed_or_reported) {
-                let mut text = node_prefix(node, b'[');
+                let mut text = node_prefix(&node_for_wan(node, params.selector.is_translated), b'[');
                 text.truncate(text.len() - 1);
                 text.extend_from_slice(b"null}");
                 return Reply::json_bytes(text);
             }
-            let head = node_prefix(node, b'[');
+            let head = node_prefix(&node_for_wan(node, params.selector.is_translated), b'[');
             let (state, selector, node) = (Arc::clone(state), Arc::clone(&params.selector), Arc::clone(node));
             json_list_encoder::embedded_json_array(head, "]}", async move |mut out: ListWriter| {
                 for service in state.services_of_node(&node.node) {
                     let is_included = selector.includes_service(service);
-                    out.row(is_included, |text| json::push(text, &Service::for_list(service)))
-                        .await;
+                    out.row(is_included, |text| {
+                        json::push(
+                            text,
+                            &Service::for_list(&service_for_wan(service, selector.is_translated)),
+                        );
+                    })
+                    .await;
                 }
                 out
             })
@@ -286,7 +302,6 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let datacenter = &ctx.api.node.identity().datacenter;
     let mut register = request::register(&body, datacenter)?;
-    ctx.check_datacenter()?;
     // Node names ignore case. In Consul, another spelling is no change of the node, and so needs no permission on it.
     if let Some(node) = &mut register.node
         && let Some(existing) = ctx.api.node.view().node(&node.node)
@@ -384,7 +399,6 @@ pub(crate) async fn deregister(mut ctx: RequestContext) -> Result<Reply, ApiErro
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let datacenter = &ctx.api.node.identity().datacenter;
     let deregister = request::deregister(&body, datacenter)?;
-    ctx.check_datacenter()?;
     let permit = authorize_deregister(&ctx, &deregister)?;
     apply(&ctx, &permit, Command::Deregister(deregister)).await
 }
@@ -449,6 +463,8 @@ pub(super) struct CatalogFilter {
     tags: Vec<String>,
     near: Option<String>,
     pub(super) reader: RequestAuthorizer,
+    /// Whether nodes and services are returned with their WAN addresses.
+    pub(super) is_translated: bool,
 }
 
 impl ListParams {
@@ -482,7 +498,6 @@ impl ListParams {
     ) -> Result<Self, ApiError> {
         ctx.reject_enterprise_params()?;
         let options = ctx.read_options()?;
-        ctx.check_datacenter().map_err(decorate)?;
         let query = ctx.query();
         let text = |value: Cow<'_, [u8]>| String::from_utf8_lossy(&value).into_owned();
         let filter = Filter::new(
@@ -508,6 +523,7 @@ impl ListParams {
             tags: query.all("tag").map(text).collect(),
             near,
             reader: ctx.authz().clone(),
+            is_translated: ctx.translates_addresses_of(&ctx.api.node.identity().datacenter),
         };
         Ok(Self {
             options,

@@ -55,7 +55,6 @@ pub(crate) async fn update(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let body = go_json::parse(&body).map_err(|cause| ApiError::decode(&cause))?;
     let (node, coordinate) = decode_update(body).map_err(|cause| ApiError::decode(&cause))?;
     ctx.reject_enterprise_params()?;
-    ctx.check_datacenter()?;
     let permit = catalog_acl::authorize_node(&ctx, &node, "")?;
     let dimensions = coordinate["Vec"].as_array().map_or(0, Vec::len);
     if dimensions != DIMENSIONS {
@@ -92,21 +91,31 @@ fn decode_update(body: Value) -> Result<(String, Value), String> {
     Ok((node, normalized))
 }
 
-/// Handles `GET /v1/coordinate/datacenters`.
+/// Handles `GET /v1/coordinate/datacenters`. This server is at the origin. Each server of another datacenter has the measured
+/// round-trip time as its height, so only distances from this datacenter are meaningful.
 pub(crate) async fn datacenters(ctx: RequestContext) -> Result<Reply, ApiError> {
-    let identity = ctx.api.node.identity();
+    let (identity, members) = (ctx.api.node.identity(), ctx.api.node.wan_members());
     // This endpoint needs no permission, so it must not return the coordinate that a client has stored.
     let node = json!({"Node": identity.node, "Segment": "", "Coord": origin()});
+    let own = json!({"Datacenter": identity.datacenter, "AreaID": "wan", "Coordinates": [node]});
+    let others = ctx.api.node.datacenters();
+    let others = others.iter().filter_map(|other| {
+        let mut coordinate = origin();
+        coordinate["Height"] = other.link().round_trip?.as_secs_f64().into();
+        let servers = members.iter().filter(|member| member.datacenter == **other.name() && !member.server.has_left);
+        let servers = servers.map(|member| {
+            json!({"Node": format!("{}.{}", member.server.name, member.datacenter), "Segment": "", "Coord": coordinate})
+        });
+        Some(json!({"Datacenter": **other.name(), "AreaID": "wan", "Coordinates": servers.collect::<Vec<_>>()}))
+    });
     Ok(Reply::json(
-        &json!([{"Datacenter": identity.datacenter, "AreaID": "wan", "Coordinates": [node]}]),
+        &std::iter::once(own).chain(others).collect::<Vec<_>>(),
     ))
 }
 
 /// Handles `GET /v1/coordinate/nodes`.
 pub(crate) async fn nodes(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    ctx.check_datacenter()
-        .map_err(ApiError::with_failed_read_headers)?;
     let view = FnView {
         index: list_index,
         render: |state: &Arc<State>| {
@@ -133,8 +142,6 @@ pub(crate) async fn nodes(ctx: RequestContext) -> Result<Reply, ApiError> {
 pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = ctx.param_text();
     let options = ctx.read_options()?;
-    ctx.check_datacenter()
-        .map_err(ApiError::with_failed_read_headers)?;
     ctx.authorize(Resource::Node(&name), Access::Read)
         .map_err(ApiError::with_failed_read_headers)?;
     // ACL rules are case-sensitive but node names are not, so the stored name needs its own check.

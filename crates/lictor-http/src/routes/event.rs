@@ -61,7 +61,6 @@ pub(crate) async fn fire(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     if name.is_empty() {
         return Err(ApiError::bad_request("Missing name"));
     }
-    ctx.check_datacenter()?;
     // Consul's error for this endpoint does not name the missing permission.
     let Ok(permit) = ctx.permit(Resource::Event(&name)) else {
         ctx.authz().check_token()?;

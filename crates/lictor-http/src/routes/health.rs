@@ -133,7 +133,9 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
                                     checks,
                                 })
                             {
-                                push_instance(text, node, service, checks);
+                                let node = lictor_query::node_for_wan(node, selector.is_translated);
+                                let service = lictor_query::service_for_wan(service, selector.is_translated);
+                                push_instance(text, &node, &service, checks);
                             }
                         };
                         // The node's index covers its services and checks.

@@ -48,7 +48,6 @@ pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &H
         // Use a placeholder authorizer for now. The token is resolved further down, once it is certain that
         // the read can be served without waiting.
         let view = plan(key, query, RequestAuthorizer::default())?;
-        context::check_datacenter(query, api)?;
         Ok((options, view))
     });
     let (options, mut view) = match planned {
@@ -113,7 +112,6 @@ pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
             "Conflicting parameters: ?at cannot be combined with ?index, ?position or text/event-stream\n",
         ));
     }
-    ctx.check_datacenter()?;
     ctx.authorize(view.resource(), Access::Read)?;
     let topic = match view.mode {
         ReadMode::Single { .. } => Topic::Key(view.key),
@@ -440,7 +438,7 @@ async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     if exclusive_count > 1 {
         return Err(conflicting_flags(query));
     }
-    let limit_bytes = ctx.api.limits.kv_value_max_bytes;
+    let limit_bytes = ctx.size_limits().value_bytes;
     if let Some(len) = ctx.content_length().filter(|len| *len > limit_bytes as u64) {
         return Err(body::exceeds_setting(
             len,
@@ -449,7 +447,6 @@ async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         ));
     }
     let options = PutOptions::read(query)?;
-    ctx.check_datacenter()?;
     let permit = ctx.permit(Resource::Key(ctx.param()))?;
     let value = ctx.body(limit_bytes + CHUNKED_SLACK_BYTES).await?;
     // This follows the upload, or many slow requests could pass as the release of one lock.
@@ -558,7 +555,6 @@ async fn delete(ctx: RequestContext) -> Result<Reply, ApiError> {
         return Err(conflicting_flags(query));
     }
     let cas = number(query, "cas")?;
-    ctx.check_datacenter()?;
     let key = Bytes::copy_from_slice(ctx.param());
     let (permit, command) = if recurse {
         let (permit, no_history) = permit_nohistory(&ctx, ctx.permit(Resource::KeyPrefix(&key))?)?;

@@ -35,7 +35,6 @@ struct RuleRequest {
 /// Handles `/v1/kv-retention/PREFIX`.
 pub(crate) async fn serve(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    ctx.check_datacenter()?;
     if ctx.verb == Verb::Get {
         let meta = ctx.read_barrier(options.consistency).await?;
         let state = ctx.api.node.view();

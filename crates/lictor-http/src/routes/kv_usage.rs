@@ -41,7 +41,6 @@ pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
             .and_then(|depth| usize::try_from(depth).ok())
             .ok_or_else(|| invalid_param("depth", &text, "expected a number from 0 to 16"))?,
     };
-    ctx.check_datacenter()?;
     let prefix = ctx.param();
     ctx.authorize(Resource::KeyPrefix(prefix), Access::Read)?;
     let view = FnView {

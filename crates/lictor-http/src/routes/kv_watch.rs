@@ -32,7 +32,6 @@ pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     }
     ctx.reject_params(&["limit", "after", "match", "reverse", "count", "export"])?;
     let targets = parse_targets(&ctx)?;
-    ctx.check_datacenter()?;
     let spans = disjoint(&targets);
     for span in &spans {
         let resource = match span {

@@ -21,8 +21,6 @@ use crate::wire::json;
 /// removal leaves no record of its key. `?prefix` selects the keys that start with it.
 pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    ctx.check_datacenter()
-        .map_err(ApiError::with_failed_read_headers)?;
     let view = FnView {
         index: |state: &State| {
             let waits = state.scope_index(WatchScope::LockQueues);

@@ -51,8 +51,6 @@ struct UsageResponse<'a> {
 pub(crate) async fn usage(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let options = ctx.read_options()?;
-    ctx.check_datacenter()
-        .map_err(ApiError::with_failed_read_headers)?;
     ctx.authorize(Resource::Operator, Access::Read)?;
     let view = UsageView {
         datacenter: &ctx.api.node.identity().datacenter,

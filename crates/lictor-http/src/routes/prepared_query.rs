@@ -68,7 +68,6 @@ fn require_get(ctx: &RequestContext) -> Result<(), ApiError> {
 async fn create(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     let request = read_body(&mut ctx).await?;
-    ctx.check_datacenter()?;
     if !request.id.is_empty() {
         let text = "ID must be empty when creating a new prepared query";
         return Err(ApiError::internal(text));
@@ -81,7 +80,6 @@ async fn create(mut ctx: RequestContext) -> Result<Reply, ApiError> {
 async fn update(mut ctx: RequestContext, id: String) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     let request = read_body(&mut ctx).await?;
-    ctx.check_datacenter()?;
     let (id, existing) = match parse_id(&id) {
         Ok(new)
             if ctx.query().has("create") && ctx.api.node.view().prepared_query(new.as_bytes()).is_none() =>
@@ -99,7 +97,6 @@ async fn update(mut ctx: RequestContext, id: String) -> Result<Reply, ApiError> 
 
 async fn delete(ctx: RequestContext, id: String) -> Result<Reply, ApiError> {
     ctx.read_options()?;
-    ctx.check_datacenter()?;
     let (id, permit) = authorize_existing(&ctx, &id).await?;
     propose(
         &ctx,
@@ -198,8 +195,6 @@ fn not_found() -> ApiError {
 
 async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    ctx.check_datacenter()
-        .map_err(ApiError::with_failed_read_headers)?;
     read(&ctx, options, |state| {
         // The ID of an unnamed query is the permission to execute it, so only `acl:write` may list it.
         let sees_unnamed = ctx.authz().can_read_secrets();
@@ -214,8 +209,6 @@ async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
 
 async fn get(ctx: RequestContext, id: String) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    ctx.check_datacenter()
-        .map_err(ApiError::with_failed_read_headers)?;
     let id = parse_id(&id).map_err(|cause| ApiError::internal(cause).with_failed_read_headers())?;
     ctx.read_barrier(options.consistency).await?;
     let find = |state: &State| state.prepared_query(id.as_bytes()).cloned();

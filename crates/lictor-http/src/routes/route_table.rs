@@ -13,7 +13,8 @@ use crate::request::context::RequestContext;
 use crate::request::context::Verb::{self, Delete, Get, Post, Put};
 use crate::request::enterprise_params::EnterpriseCheck::{self, Partitions, Skip};
 use crate::request::route::{
-    Audited, BodyKind, HandlerFuture, Keys, Leader, MaxStale, Policy, Rate, Redaction, Repeat, Route, RunsOn,
+    Audited, BodyKind, Datacenter, HandlerFuture, Keys, Leader, MaxStale, Policy, Rate, Redaction, Repeat,
+    Route, RunsOn,
 };
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -24,10 +25,11 @@ use crate::routes::{
 
 /// Defines named policies. Each row has a value for every field.
 macro_rules! policies {
-    ($($name:ident: $runs_on:ident $leader:ident $keys:ident $audit:ident $redaction:ident
+    ($($name:ident: $runs_on:ident $datacenter:ident $leader:ident $keys:ident $audit:ident $redaction:ident
        $rate:ident $(($locks:expr))?;)*) => {$(
         const $name: Policy = Policy {
             runs_on: RunsOn::$runs_on,
+            datacenter: Datacenter::$datacenter,
             leader: Leader::$leader,
             keys: Keys::$keys,
             audit: Audited::$audit,
@@ -44,26 +46,29 @@ macro_rules! to {
 }
 
 policies! {
-    //            runs on        leader       keys       audit   redaction  rate
-    LOCAL:        Local          Optional     Zero       Writes  Plain      Exempt;
-    MEMBERS:      ServerOrLocal  Optional     Zero       Writes  Plain      Exempt;
-    VIA_SERVER:   Server         Optional     Zero       Writes  Plain      Exempt;
-    STATUS:       Server         Optional     Zero       Writes  Plain      RpcOnly;
-    ONE_SERVER:   Server         Optional     Zero       Writes  Plain      ByMethod;
-    CLUSTER:      Server         Required     Zero       Writes  Plain      ByMethod;
-    KV:           Server         Required     InPath     Writes  Plain      ExceptLocks(kv::is_release);
-    KEY_PREFIX:   Server         Required     UnderPath  Writes  Plain      ByMethod;
-    ANY_KEY:      Server         Required     Any        Writes  Plain      ByMethod;
-    TRANSACTION:  Server         Required     Any        Writes  Plain      ExceptLocks(|_, _| true);
-    SNAPSHOT:     Server         Required     Any        All     Plain      ByMethod;
-    RENEWAL:      Server         Authorizes   Zero       Writes  Plain      Exempt;
-    DESTROY:      Server         Required     Zero       Writes  Plain      ExceptLocks(|_, _| true);
-    FAIR_LOCK:    Server         Required     Zero       Writes  Plain      ExceptLocks(|verb, _| matches!(verb, Put | Delete));
-    ACL:          Server         Initialized  Zero       Writes  AclId      ByMethod;
-    TOKEN:        Server         Initialized  Zero       All     TokenId    ByMethod;
-    KEYRING:      KeyHolder      Required     Zero       All     Plain      ByMethod;
-    DEMO_KEY:     Local          Required     Any        Writes  Plain      ByMethod;
-    DEMO_MEMBER:  Local          Required     Zero       All     Plain      ByMethod;
+    //            runs on        dc      leader       keys       audit   redaction  rate
+    LOCAL:        Local          Own     Optional     Zero       Writes  Plain      Exempt;
+    MEMBERS:      ServerOrLocal  Own     Optional     Zero       Writes  Plain      Exempt;
+    VIA_SERVER:   Server         Own     Optional     Zero       Writes  Plain      Exempt;
+    FORCE_LEAVE:  Server         All     Optional     Zero       Writes  Plain      Exempt;
+    STATUS:       Server         Named   Optional     Zero       Writes  Plain      RpcOnly;
+    ONE_SERVER:   Server         Named   Optional     Zero       Writes  Plain      ByMethod;
+    DATACENTERS:  Server         Own     Optional     Zero       Writes  Plain      ByMethod;
+    CLUSTER:      Server         Named   Required     Zero       Writes  Plain      ByMethod;
+    REGISTER:     Server         InBody  Required     Zero       Writes  Plain      ByMethod;
+    KV:           Server         Named   Required     InPath     Writes  Plain      ExceptLocks(kv::is_release);
+    KEY_PREFIX:   Server         Named   Required     UnderPath  Writes  Plain      ByMethod;
+    ANY_KEY:      Server         Named   Required     Any        Writes  Plain      ByMethod;
+    TRANSACTION:  Server         Named   Required     Any        Writes  Plain      ExceptLocks(|_, _| true);
+    SNAPSHOT:     Server         Named   Required     Any        All     Plain      ByMethod;
+    RENEWAL:      Server         Named   Authorizes   Zero       Writes  Plain      Exempt;
+    DESTROY:      Server         Named   Required     Zero       Writes  Plain      ExceptLocks(|_, _| true);
+    FAIR_LOCK:    Server         Named   Required     Zero       Writes  Plain      ExceptLocks(|verb, _| matches!(verb, Put | Delete));
+    ACL:          Server         Named   Initialized  Zero       Writes  AclId      ByMethod;
+    TOKEN:        Server         Named   Initialized  Zero       All     TokenId    ByMethod;
+    KEYRING:      KeyHolder      All     Required     Zero       All     Plain      ByMethod;
+    DEMO_KEY:     Local          Own     Required     Any        Writes  Plain      ByMethod;
+    DEMO_MEMBER:  Local          Own     Required     Zero       All     Plain      ByMethod;
 }
 
 /// The path of the KV route, which is the first in the table.
@@ -117,7 +122,7 @@ const LISTED: &[Route] = &[
     route("/v1/agent/members", &[Get], MEMBERS, to!(agent::members)).filtered().enterprise(Partitions),
     route("/v1/agent/join/", &[Put], LOCAL, to!(agent::join)).enterprise(Partitions),
     route("/v1/agent/leave", &[Put], LOCAL, to!(agent::leave)),
-    route("/v1/agent/force-leave/", &[Put], VIA_SERVER, to!(agent::force_leave)).enterprise(Partitions),
+    route("/v1/agent/force-leave/", &[Put], FORCE_LEAVE, to!(agent::force_leave)).enterprise(Partitions),
     route("/v1/agent/health/service/id/", &[Get], LOCAL, to!(agent::by_id)),
     route("/v1/agent/health/service/name/", &[Get], LOCAL, to!(agent::by_name)),
     route("/v1/agent/check/register", &[Put], LOCAL, to!(agent::register_check)),
@@ -133,11 +138,11 @@ const LISTED: &[Route] = &[
     route("/v1/agent/service/deregister/", &[Put], LOCAL, to!(agent::deregister_service)),
     route("/v1/agent/service/maintenance/", &[Put], LOCAL, to!(agent::maintenance_service)),
     // Catalog and health.
-    route("/v1/catalog/register", &[Put], CLUSTER, to!(catalog::register)).once().summary("consul.catalog.register"),
-    route("/v1/catalog/deregister", &[Put], CLUSTER, to!(catalog::deregister)).removal(Put, || Reply::bool(true))
+    route("/v1/catalog/register", &[Put], REGISTER, to!(catalog::register)).once().summary("consul.catalog.register"),
+    route("/v1/catalog/deregister", &[Put], REGISTER, to!(catalog::deregister)).removal(Put, || Reply::bool(true))
         .summary("consul.catalog.deregister"),
     route("/v1/catalog/connect/", &[Get], CLUSTER, to!(catalog::connect_service)).discovery().cached(""),
-    route("/v1/catalog/datacenters", &[Get], ONE_SERVER, to!(catalog::datacenters)).cached(""),
+    route("/v1/catalog/datacenters", &[Get], DATACENTERS, to!(catalog::datacenters)).cached(""),
     route("/v1/catalog/nodes", &[Get], CLUSTER, to!(catalog::nodes)).discovery().enterprise(Partitions),
     route("/v1/catalog/services", &[Get], CLUSTER, to!(catalog::services)).discovery().cached(""),
     route("/v1/catalog/service/", &[Get], CLUSTER, to!(catalog::service)).discovery().cached(""),
@@ -153,7 +158,7 @@ const LISTED: &[Route] = &[
     // Events and coordinates.
     route("/v1/event/fire/", &[Put], CLUSTER, to!(event::fire)).enterprise(Skip).body(BodyKind::Raw),
     route("/v1/event/list", &[Get], LOCAL, to!(event::list)).filtered().enterprise(Skip),
-    route("/v1/coordinate/datacenters", &[Get], ONE_SERVER, to!(coordinate::datacenters)),
+    route("/v1/coordinate/datacenters", &[Get], DATACENTERS, to!(coordinate::datacenters)),
     route("/v1/coordinate/nodes", &[Get], CLUSTER, to!(coordinate::nodes)).filtered().enterprise(Partitions),
     route("/v1/coordinate/node/", &[Get], CLUSTER, to!(coordinate::node)).filtered().enterprise(Partitions),
     route("/v1/coordinate/update", &[Put], CLUSTER, to!(coordinate::update)).once(),
@@ -205,7 +210,8 @@ const LISTED: &[Route] = &[
     route("/v1/query", &[Get, Post], CLUSTER, to!(prepared_query::collection)).once()
         .filtered().max_stale(MaxStale::Bounded).enterprise(Skip).summary("consul.prepared-query.apply"),
     route("/v1/query/", &[Get, Put, Delete], CLUSTER, to!(prepared_query::item)).removal(Delete, Reply::empty_json)
-        .filtered().max_stale(MaxStale::Bounded).cached("/execute").enterprise(Skip).summary("consul.prepared-query.apply"),
+        .filtered().max_stale(MaxStale::Bounded).cached("/execute").addresses().enterprise(Skip)
+        .summary("consul.prepared-query.apply"),
     // Service mesh, peering, and Consul's internal endpoints.
     unsupported("/v1/config", &[Put]),
     unsupported("/v1/config/", &[Get, Delete]),
@@ -377,6 +383,7 @@ const fn route(
         repeat: Repeat::Never,
         removal_reply: None,
         max_stale: MaxStale::Unbounded,
+        has_addresses: false,
         cached_suffix: None,
         enterprise: EnterpriseCheck::All,
         body: BodyKind::Json,
@@ -455,7 +462,14 @@ impl Route {
 
     /// A filtered list of the catalog or of health checks.
     const fn discovery(self) -> Self {
-        self.filtered().max_stale(MaxStale::Discovery)
+        self.filtered().max_stale(MaxStale::Discovery).addresses()
+    }
+
+    const fn addresses(self) -> Self {
+        Self {
+            has_addresses: true,
+            ..self
+        }
     }
 
     const fn cached(self, suffix: &'static str) -> Self {

@@ -37,15 +37,19 @@ pub(crate) async fn create(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         None if !ctx.has_content_type() => bytes::Bytes::new(),
         _ => ctx.body(BODY_MAX_BYTES).await?,
     };
-    let request = request::decode(&body, ctx.agent_node()).map_err(|cause| ApiError::decode(&cause))?;
-    ctx.check_datacenter()?;
-    let row = request.into_row().map_err(ApiError::internal)?;
+    let row = match ctx.caller.foreign() {
+        None => request::decode(&body, ctx.agent_node())
+            .map(|request| request.into_row().map_err(ApiError::internal)),
+        Some(_) => request::decode(&body, "").map(|request| request.into_foreign_row(ctx.agent_node())),
+    };
+    let row = row.map_err(|cause| ApiError::decode(&cause))??;
     let permit = {
         // ACL rules are case-sensitive but node names are not, so authorize against the name as the catalog
         // spells it.
         let view = ctx.api.node.view();
         let node = view
             .node(&row.node)
+            .filter(|_| !row.is_nodeless)
             .map_or(&*row.node, |existing| &*existing.node);
         ctx.permit(Resource::Session(node))?
     };
@@ -60,7 +64,6 @@ pub(crate) async fn create(mut ctx: RequestContext) -> Result<Reply, ApiError> {
 pub(crate) async fn destroy(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let id = session_param(&ctx)?;
-    ctx.check_datacenter()?;
     let Some(id) = SessionId::parse(&id) else {
         ctx.authz().check_token()?;
         return Ok(Reply::bool(true));
@@ -113,7 +116,6 @@ async fn wait_for_lock_release(ctx: &RequestContext, id: SessionId) -> Result<()
 pub(crate) async fn renew(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     let text = session_param(&ctx)?;
-    ctx.check_datacenter()?;
     let missing = || ApiError::not_found(format!("Session id '{text}' not found"));
     let Some(id) = SessionId::parse(&text) else {
         ctx.authz().check_token()?;
@@ -130,8 +132,6 @@ pub(crate) async fn renew(ctx: RequestContext) -> Result<Reply, ApiError> {
 pub(crate) async fn info(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     let id = SessionId::parse(&session_param(&ctx)?);
-    ctx.check_datacenter()
-        .map_err(ApiError::with_failed_read_headers)?;
     // A malformed ID can never match a session, so a blocking query watches the empty ID, which no session
     // has.
     let topic = id.as_ref().map_or(&[][..], |id| &id.0[..]);
@@ -178,8 +178,6 @@ pub(crate) async fn list_by_node(ctx: RequestContext) -> Result<Reply, ApiError>
     if node.is_empty() {
         return Err(ApiError::bad_request("Missing node name"));
     }
-    ctx.check_datacenter()
-        .map_err(ApiError::with_failed_read_headers)?;
     let topic = node.to_lowercase();
     let view = FnView {
         index: |state: &State| state.sessions_index().0,
@@ -201,8 +199,6 @@ pub(crate) async fn list_by_node(ctx: RequestContext) -> Result<Reply, ApiError>
 /// Handles `GET /v1/session/list`.
 pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    ctx.check_datacenter()
-        .map_err(ApiError::with_failed_read_headers)?;
     let view = FnView {
         index: |state: &State| state.sessions_index().0,
         render: |state: &Arc<State>| render_list(&ctx, state, State::sessions),
@@ -274,6 +270,9 @@ fn push_row(out: &mut Vec<u8>, row: &SessionRow) {
     });
     out.extend_from_slice(b",\"TTL\":");
     json::push_str(out, row.ttl.as_bytes());
+    if row.is_nodeless {
+        out.extend_from_slice(b",\"Nodeless\":true");
+    }
     if row.ttl_exact {
         out.extend_from_slice(b",\"TTLExact\":true");
     }

@@ -23,7 +23,6 @@ const CHUNKS_MAX: usize = 8;
 /// Handles `GET` and `PUT /v1/snapshot`. With `?log`, streams committed Raft log entries instead, so that a
 /// backup can be continued past its snapshot.
 pub(crate) async fn serve(ctx: RequestContext) -> Result<Reply, ApiError> {
-    ctx.check_datacenter()?;
     // A snapshot contains the secrets of all tokens, so it requires `acl:write`.
     ctx.authorize(Resource::Acl, Access::Write)?;
     // Only the command line can restore a point in time.

@@ -8,13 +8,11 @@ use crate::response::reply::Reply;
 /// leader.
 pub(crate) async fn leader(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
-    ctx.check_datacenter()?;
     Ok(Reply::json(&ctx.api.node.status().leader))
 }
 
 /// Handles `GET /v1/status/peers`: returns the `address:port` of every voter.
 pub(crate) async fn peers(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
-    ctx.check_datacenter()?;
     Ok(Reply::json(&ctx.api.node.status().peers))
 }

@@ -28,7 +28,7 @@ mod request;
 
 /// Handles `PUT /v1/txn`.
 pub(crate) async fn apply(mut ctx: RequestContext) -> Result<Reply, ApiError> {
-    let limit_bytes = ctx.api.limits.txn_body_max_bytes;
+    let limit_bytes = ctx.size_limits().txn_bytes;
     if let Some(len) = ctx.content_length().filter(|len| *len > limit_bytes as u64) {
         return Err(body::exceeds_setting(len, limit_bytes, "limits.txn_max_req_len"));
     }
@@ -86,7 +86,6 @@ fn too_many_ops(count: usize, ops_max: usize) -> ApiError {
 /// Serves a read-only transaction from a snapshot of the state, at the requested consistency mode.
 async fn read(ctx: &RequestContext, mut request: request::TxnRequest) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    ctx.check_datacenter()?;
     authorize(ctx, &mut request)?;
     if !request.errors.is_empty() {
         let unknown = ReadMeta {
@@ -120,7 +119,6 @@ fn reads_tree(op: &v1::TxnOp) -> bool {
 }
 
 async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result<Reply, ApiError> {
-    ctx.check_datacenter()?;
     let permit = authorize(ctx, &mut request)?;
     // If validation or authorization fails, report only those errors and do not propose the transaction.
     let lock_keys = request.lock_keys();

@@ -6,7 +6,7 @@ use crate::request::api_state::ApiState;
 use crate::request::context::Verb;
 use crate::request::query_string::Query;
 use crate::request::rate_limit::RateClass;
-use crate::request::route::{Rate, Route, RunsOn};
+use crate::request::route::{Datacenter, Rate, Route, RunsOn};
 use crate::response::error::ApiError;
 use crate::routes::route_table::KV_PATH;
 
@@ -28,7 +28,7 @@ pub(super) fn admit(
     let options = api.options();
     check_runs_here(api, route, caller)?;
     let is_blocked = |prefix: &String| blocks(prefix.as_bytes(), route, path, query);
-    if !caller.is_agent() && options.blocked_prefixes.iter().any(is_blocked) {
+    if !caller.is_member() && options.blocked_prefixes.iter().any(is_blocked) {
         return Err(ApiError::forbidden("Endpoint is blocked by agent configuration")
             .at_limit("http_config.block_endpoints"));
     }
@@ -36,7 +36,9 @@ pub(super) fn admit(
     let may_write = || match caller {
         Caller::Tcp(client) => options.may_write(Some(*client)),
         Caller::Unix => options.may_write(None),
-        Caller::Agent { .. } => true,
+        Caller::Agent { .. } => {
+            caller.is_member() || options.may_write(caller.foreign().and_then(|origin| origin.address))
+        }
     };
     if (route.writes(verb) || route.policy.runs_on == RunsOn::KeyHolder) && !may_write() {
         return Err(ApiError::forbidden("Access is restricted").at_limit("http_config.allow_write_http_from"));
@@ -64,6 +66,12 @@ fn check_runs_here(api: &ApiState, route: &Route, caller: &Caller) -> Result<(),
             "Permission denied: {} is served only to the agent's own clients, and cannot be forwarded",
             route.path
         ))),
+        _ if route.policy.datacenter == Datacenter::Own && caller.foreign().is_some() => {
+            Err(ApiError::forbidden(format!(
+                "Permission denied: {} is not served to other datacenters",
+                route.path
+            )))
+        }
         RunsOn::KeyHolder if !may_exchange_keys() => Err(ApiError::forbidden(
             "Permission denied: the connection between this client agent and its server is not authenticated by a \
              cluster key; send the request to a server, or set encrypt and encrypt_verify_outgoing on the agent",
@@ -99,5 +107,5 @@ fn check_rate(
         Rate::ByMethod | Rate::ExceptLocks(_) if route.writes(verb) => Some(RateClass::Write),
         Rate::ByMethod | Rate::ExceptLocks(_) => Some(RateClass::Read),
     };
-    api.admit_rate(caller.is_agent(), class)
+    api.admit_rate(caller.is_member(), class)
 }

@@ -64,13 +64,15 @@ const VALUE_ESCAPES: &AsciiSet = &PATH_ESCAPES.add(b'&').add(b'+');
 /// How long the audit log waits to learn of a token that this agent does not know.
 const TOKEN_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Query parameters that are safe to log. Others may contain tokens or values.
-const LOGGED_PARAMS: [&str; 24] = [
+const LOGGED_PARAMS: [&str; 26] = [
     "acquire",
     "addr",
     "address",
     "at",
     "cas",
     "create",
+    "datacenter",
+    "dc",
     "deleted",
     "each",
     "enable",

@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use hyper::Response;
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
-use lictor_http_transport::{Caller, RequestProgress};
+use lictor_http_transport::{Caller, ForeignOrigin, RequestProgress};
 use lictor_node::{
     AttemptEnd, Consistency, LagSignal, Node, OutgoingWrite, ProposeError, RequestWrite, TunnelPeer,
     WriteStatus,
@@ -21,7 +21,7 @@ use lictor_node::{
 use lictor_proxy::{
     BodyBudget, ForwardError, ForwardedRequest, ForwardedWrite, Proxy, ReplayBody, RequestClass,
 };
-use lictor_proxy::{X_ORIGIN_NODE, attempt_header};
+use lictor_proxy::{WritesSince, X_ORIGIN_DATACENTER, X_ORIGIN_NODE, attempt_header};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
 use tokio::sync::Semaphore;
 
@@ -31,12 +31,16 @@ use super::request_timing::Trace;
 use crate::request::acl::RequestAuthorizer;
 use crate::request::api_state::ApiState;
 use crate::request::context::{RequestContext, Verb, X_TOKEN};
+use crate::request::datacenters::X_SIZE_LIMITS;
 use crate::request::rate_limit::X_ABOVE_RPC_RATE;
 use crate::request::read_options;
 use crate::request::route::{BodyKind, HandlerFuture, Leader, Repeat, Route, RunsOn};
 use crate::response::body::Body;
 use crate::response::error::ApiError;
 use crate::response::rendering::X_BASE;
+
+/// Maximum length of the node name that another datacenter sends. It is that of a name in a handshake.
+const NODE_NAME_MAX_BYTES: usize = 512;
 
 /// A server's means of forwarding requests to its leader.
 pub(crate) struct Diverter {
@@ -72,11 +76,12 @@ struct DivertedWrite {
 impl Diverter {
     /// Must be called within the runtime that will drive the connections to the leader.
     pub(super) fn new(api: &Arc<ApiState>, node: &Node) -> Arc<Self> {
+        let proxy = Proxy::new(node.destination(), Arc::clone(&api.forwarding));
         Arc::new(Self {
-            proxy: Proxy::new(node.destination(), Arc::clone(&api.forwarding)),
+            room: RequestClass::ALL.map(|class| Arc::new(Semaphore::new(proxy.capacity(class)))),
+            proxy,
             api: Arc::clone(api),
             bodies: BodyBudget::default(),
-            room: RequestClass::ALL.map(|class| Arc::new(Semaphore::new(class.capacity()))),
         })
     }
 
@@ -117,7 +122,7 @@ impl Diverter {
                 .arrived
                 .checked_sub(ctx.waited())
                 .unwrap_or(request.arrived);
-            for name in [X_BASE, X_ABOVE_RPC_RATE] {
+            for name in [X_BASE, X_ABOVE_RPC_RATE, X_SIZE_LIMITS] {
                 // The copy must not keep hyper's buffer allocated.
                 if let Some(Ok(value)) = parts
                     .headers
@@ -135,7 +140,7 @@ impl Diverter {
                 body: ctx.record_body(&self.bodies)?,
                 identity,
                 progress: parts.extensions.get().cloned(),
-                is_rate_left_to_handler: !ctx.caller.is_agent()
+                is_rate_left_to_handler: !ctx.caller.is_member()
                     && ctx.route.policy.rate.is_left_to_handler(ctx.verb, ctx.query()),
             })),
         };
@@ -207,13 +212,7 @@ impl Diversion {
         if let Some(Ok(secret)) = self.authz.secret_for_leader().map(HeaderValue::try_from) {
             self.request.set_header(X_TOKEN, secret);
         }
-        let origin = self
-            .caller
-            .agent()
-            .map(|node| utf8_percent_encode(node, NON_ALPHANUMERIC).to_string());
-        if let Some(Ok(origin)) = origin.map(HeaderValue::try_from) {
-            self.request.set_header(X_ORIGIN_NODE, origin);
-        }
+        name_origin(&mut self.request, &self.caller);
         let (Diverter { proxy, api, .. }, route) = (&*self.diverter, self.route);
         let Some(write) = self.write else {
             let response = proxy.read(self.class, &self.request, Some(room)).await;
@@ -241,6 +240,7 @@ impl Diversion {
                 Some(identity) => identity.to_outgoing(),
                 None => OutgoingWrite::at_most_once(),
             },
+            since: WritesSince::Destination,
             arrived: self.request.arrived,
             progress: write.progress,
         };
@@ -270,23 +270,48 @@ fn to_response(route: &Route, result: Result<Response<lictor_proxy::Body>, Forwa
     forwarding::error_response(error)
 }
 
-/// Returns the client agent from which a lagging server has a request, as if that agent had sent it here.
+/// Names the agent and the datacenter from which this server has a request, unless it comes from an API client.
+pub(super) fn name_origin(request: &mut ForwardedRequest, caller: &Caller) {
+    let datacenter = caller.foreign().map(|origin| &*origin.datacenter);
+    for (header, name) in [(X_ORIGIN_NODE, caller.agent()), (X_ORIGIN_DATACENTER, datacenter)] {
+        let encoded = name.map(|name| utf8_percent_encode(name, NON_ALPHANUMERIC).to_string());
+        if let Some(Ok(value)) = encoded.map(HeaderValue::try_from) {
+            request.set_header(header, value);
+        }
+    }
+}
+
+/// Returns the agent from which another server has a request, as if that agent had sent it here.
 pub(super) fn original_caller(caller: &Caller, headers: &hyper::HeaderMap) -> Option<Caller> {
     let Caller::Agent {
-        peer: peer @ TunnelPeer::Server,
+        peer: peer @ (TunnelPeer::Server | TunnelPeer::ForeignServer),
         may_exchange_keys,
+        ref foreign,
         ..
     } = *caller
     else {
         return None;
     };
-    let node = percent_decode(headers.get(X_ORIGIN_NODE)?.as_bytes())
-        .decode_utf8()
-        .ok()?
-        .into();
+    let name = |header| percent_decode(headers.get(header)?.as_bytes()).decode_utf8().ok();
+    let node = name(X_ORIGIN_NODE)?;
+    let (node, foreign) = if let Some(origin) = foreign {
+        // Another datacenter chooses only the first part of the name. The handshake has established the second.
+        let is_valid = (1..=NODE_NAME_MAX_BYTES).contains(&node.len()) && !node.contains(char::is_control);
+        (
+            is_valid.then(|| format!("{node}.{}", origin.datacenter).into())?,
+            foreign.clone(),
+        )
+    } else {
+        let origin = name(X_ORIGIN_DATACENTER).map(|datacenter| ForeignOrigin {
+            datacenter: datacenter.into(),
+            address: None,
+        });
+        (node.into(), origin.map(Arc::new))
+    };
     Some(Caller::Agent {
         node,
         may_exchange_keys,
         peer,
+        foreign,
     })
 }

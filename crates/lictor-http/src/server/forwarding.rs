@@ -1,27 +1,30 @@
-//! Decides which requests a client agent passes to `lictor-proxy`, and divides its capacity by token.
+//! Passes requests to `lictor-proxy`: a client agent's to its upstream server, and a server's to other datacenters. Divides the
+//! capacity by token, and a client agent's also by datacenter.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use hyper::body::{Body as _, Incoming};
 use hyper::header::{HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode, Version};
-use lictor_http_transport::UnreadBody;
-use lictor_node::{Consistency, Node, OutgoingWrite};
+use lictor_http_transport::{Caller, UnreadBody};
+use lictor_node::{AttemptEnd, Consistency, OutgoingWrite};
 use lictor_proto::go_compat;
 use lictor_proxy::{
-    BodyBudget, ForwardError, ForwardedRequest, ForwardedWrite, Guard, Proxy, ReplayBody, RequestClass,
+    ForwardError, ForwardedRequest, ForwardedWrite, Guard, ReplayBody, RequestClass, WritesSince,
+    attempt_header,
 };
 
 use super::last_results::{CachedRead, LastResults, TokenDigest};
 use super::list_bases::{ListBases, ListRequest};
+use super::other_datacenter::{self, X_TRANSLATE_ADDRESSES};
 use super::request_dispatch;
 use crate::request::acl::RequestAuthorizer;
 use crate::request::api_state::ApiState;
 use crate::request::body;
 use crate::request::context::{self, ParsedHeaders, Verb};
+use crate::request::datacenters::Pool;
 use crate::request::query_string::Query;
 use crate::request::rate_limit::X_ABOVE_RPC_RATE;
 use crate::request::read_options;
@@ -36,39 +39,58 @@ use crate::routes::event_stream;
 /// Largest request body for which a forwarded write counts as [`RequestClass::Small`]. Such writes use the
 /// pooled connections for small requests.
 const SMALL_MAX_BYTES: u64 = 64 * 1024;
+/// The time that a client agent adds to the deadline of a blocking query for another datacenter. A server adds half of it.
+const DISTANCE_GRACE: Duration = Duration::from_secs(4);
 
-/// Forwards a client agent's requests to its upstream server.
-#[derive(Debug)]
-pub(crate) struct Upstream {
-    pub(super) proxy: Proxy,
+/// The state that all forwarded requests of an agent share, whatever their destination.
+pub(crate) struct Forwarder {
+    api: Arc<ApiState>,
     pub(super) bases: Arc<ListBases>,
     pub(super) last_results: Arc<LastResults>,
-    bodies: BodyBudget,
-    /// The forwarded requests in flight, by request class and token.
-    quotas: [Quota; RequestClass::ALL.len()],
+    /// A client agent's requests in flight for other datacenters, by request class and datacenter. They share its connections
+    /// with the requests for its own datacenter, so together they get only half of each class.
+    distant: [Quota; RequestClass::ALL.len()],
 }
 
-impl Upstream {
-    /// Must be called within the runtime that will drive the upstream connections.
-    pub(crate) fn new(api: &ApiState, node: &Node) -> Self {
-        let cache = &api.response_cache;
-        let bases = Arc::new(ListBases::new(cache.memory.clone()));
-        let exported = Arc::clone(&bases);
-        api.metric_sources
-            .lock()
-            .push(Box::new(move |encoder| exported.export(encoder)));
+/// An admitted request that is about to be forwarded.
+pub(super) struct Outgoing<'a> {
+    pub(super) route: &'static Route,
+    pub(super) verb: Verb,
+    pub(super) parts: Parts,
+    pub(super) body: UnreadBody,
+    pub(super) caller: &'a Caller,
+    /// The datacenter that the request is for, if that is another one.
+    pub(super) datacenter: Option<Box<str>>,
+}
+
+/// The part of a request that its future keeps until the response arrives.
+#[derive(Clone)]
+struct Exchange {
+    forwarder: Arc<Forwarder>,
+    pool: Arc<Pool>,
+    route: &'static Route,
+    class: RequestClass,
+    authz: RequestAuthorizer,
+    /// On a client agent, identifies the other datacenter that the request is for.
+    distant: Option<CallerId>,
+}
+
+impl Forwarder {
+    pub(crate) fn new(api: &Arc<ApiState>) -> Arc<Self> {
+        let bases = Arc::new(ListBases::new(api.response_cache.memory.clone()));
         let last_results = LastResults::new();
+        let exported = Arc::clone(&bases);
+        (api.metric_sources.lock()).push(Box::new(move |encoder| exported.export(encoder)));
         last_results.follow_denials(api);
-        Self {
+        Arc::new(Self {
+            api: Arc::clone(api),
             bases,
             last_results,
-            proxy: Proxy::new(node.destination(), Arc::clone(&api.forwarding)),
-            bodies: BodyBudget::default(),
-            quotas: Default::default(),
-        }
+            distant: Default::default(),
+        })
     }
 
-    /// Returns `true` if requests for `route` are forwarded now.
+    /// Returns `true` if a client agent forwards requests for `route` now.
     pub(crate) fn should_forward(api: &ApiState, route: &Route) -> bool {
         match route.policy.runs_on {
             RunsOn::Local => false,
@@ -78,124 +100,189 @@ impl Upstream {
         }
     }
 
-    /// Forwards a request to the upstream server and returns the response. Writes and reads each get their
-    /// own boxed future. This keeps the future of a blocking query small, because thousands of blocking
-    /// queries can be open at once.
-    pub(crate) fn forward(
+    /// Forwards a request through `pool` and returns the response. Writes and reads each get their own boxed future. This keeps
+    /// the future of a blocking query small, because thousands of blocking queries can be open at once.
+    pub(super) fn forward(
         self: &Arc<Self>,
-        api: &Arc<ApiState>,
-        route: &'static Route,
-        verb: Verb,
-        parts: Parts,
-        body: Incoming,
+        pool: Arc<Pool>,
+        mut outgoing: Outgoing<'_>,
     ) -> BoxFuture<'static, Response<Body>> {
-        let (this, api) = (Arc::clone(self), Arc::clone(api));
-        let class = classify(route, verb, &parts, body.size_hint().exact());
-        let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
-        let caller = RequestAuthorizer::new(&api.acl, || context::token(query, &parts.headers));
-        let token = self.last_results.token_of(&parts);
-        if verb != Verb::Get {
-            let write = self.to_write(&api, route, verb, parts, body);
+        let Outgoing { route, verb, .. } = outgoing;
+        let secret = || context::token(query_of(&outgoing.parts), &outgoing.parts.headers);
+        let exchange = Exchange {
+            forwarder: Arc::clone(self),
+            route,
+            class: classify(route, verb, &outgoing.parts, outgoing.body.declared_len()),
+            authz: RequestAuthorizer::new(&self.api.acl, secret),
+            distant: (outgoing.datacenter.as_ref().filter(|_| pool.datacenter.is_none()))
+                .map(|name| CallerId::of(name.as_bytes())),
+            pool,
+        };
+        if outgoing.datacenter.is_some() {
+            exchange.pool.requests.inc();
+            other_datacenter::replace_token(&self.api, outgoing.caller, &mut outgoing.parts);
+        }
+        let token = (self.last_results).token_of(&outgoing.parts, outgoing.datacenter.as_deref());
+        match verb {
+            Verb::Get => exchange.read(&outgoing, token),
+            _ => exchange.write(outgoing, token),
+        }
+    }
+}
+
+impl Exchange {
+    fn api(&self) -> &Arc<ApiState> {
+        &self.forwarder.api
+    }
+
+    fn read(
+        self,
+        outgoing: &Outgoing<'_>,
+        token: Option<Box<TokenDigest>>,
+    ) -> BoxFuture<'static, Response<Body>> {
+        let (route, parts, datacenter) = (self.route, &outgoing.parts, outgoing.datacenter.as_deref());
+        let (path, query) = (parts.uri.path().as_bytes(), query_of(parts));
+        let is_cached = route.is_cached(path, query);
+        // Another datacenter serves a read without this one's leader.
+        let is_stale = is_cached
+            || datacenter.is_some()
+            || matches!(read_options::consistency(query), Ok(Consistency::Stale));
+        let grace = match (datacenter, &self.pool.datacenter) {
+            (None, _) => Duration::ZERO,
+            (Some(_), None) => DISTANCE_GRACE,
+            (Some(_), Some(_)) => DISTANCE_GRACE / 2,
+        };
+        let mut request =
+            ForwardedRequest::new(parts, requested_wait(query).map(|wait| wait + grace), is_stale);
+        if self.pool.datacenter.is_some() {
+            other_datacenter::add_origin(&mut request, parts, outgoing.caller);
+        }
+        // A client agent has its own copy of the list and its own last result, so its server passes the response through.
+        if outgoing.caller.is_agent()
+            || reads_one_row(route, query)
+            || event_stream::is_requested(&parts.headers)
+        {
             return Box::pin(async move {
-                let response = match this.admit(&api, class, &caller).await {
-                    Ok(guard) => this.proxy.write(class, write, guard).await,
+                let response = match self.admit().await {
+                    Ok(guard) => self.pool.proxy.read(self.class, &request, guard).await,
                     Err(error) => Err(error),
                 };
-                this.client_response(
-                    &api,
-                    route,
-                    token,
-                    response.map(|(response, _)| passed_through(response)),
-                )
+                self.client_response(token, response.map(passed_through))
             });
         }
-
-        let is_cached = route.is_cached(parts.uri.path().as_bytes(), query);
-        let is_stale = is_cached || matches!(read_options::consistency(query), Ok(Consistency::Stale));
-        let request = ForwardedRequest::new(&parts, requested_wait(query), is_stale);
-        if !reads_one_row(route, query) && !event_stream::is_requested(&parts.headers) {
-            let target = query.canonical_target(parts.uri.path().as_bytes());
-            let secret = context::token(query, &parts.headers);
-            let list = ListRequest {
-                query: self.bases.query_id(&target, secret.as_deref()),
-                accepts_gzip: ParsedHeaders::parse(&parts.headers).gzip,
-                caller: api
-                    .acl
-                    .is_enabled()
-                    .then(|| CallerId::of(caller.secret().as_bytes())),
-            };
-            if is_cached {
-                return match CachedRead::parse(&api, route, &parts) {
-                    Ok(read) => this.read_cached(api, route, read, (class, request, list, caller)),
-                    Err(error) => Box::pin(std::future::ready(with_agent_headers(
-                        &api,
-                        error_response(error),
-                    ))),
-                };
-            }
-            drop((parts, body));
+        let (bases, secret) = (&self.forwarder.bases, context::token(query, &parts.headers));
+        let list = ListRequest {
+            query: bases.query_id(&query.canonical_target(path), secret.as_deref(), datacenter),
+            accepts_gzip: ParsedHeaders::parse(&parts.headers).gzip,
+            caller: (self.api().acl.is_enabled()).then(|| CallerId::of(self.authz.secret().as_bytes())),
+        };
+        if !is_cached {
             return Box::pin(async move {
-                let response = this.read_list(&api, class, request, list, &caller).await;
-                this.client_response(&api, route, token, response)
+                let response = self.read_list(request, list).await;
+                self.client_response(token, response)
             });
         }
-        drop((parts, body));
+        match CachedRead::parse(self.api(), route, parts, datacenter) {
+            Ok(read) => self.read_cached(read, request, list),
+            Err(error) => Box::pin(std::future::ready(with_agent_headers(
+                self.api(),
+                error_response(error),
+            ))),
+        }
+    }
+
+    fn write(
+        self,
+        outgoing: Outgoing<'_>,
+        token: Option<Box<TokenDigest>>,
+    ) -> BoxFuture<'static, Response<Body>> {
+        let Outgoing {
+            verb,
+            mut parts,
+            body,
+            caller,
+            datacenter,
+            ..
+        } = outgoing;
+        let (route, query) = (self.route, query_of(&parts));
+        let repeat = route.repeat(query);
+        if route.policy.rate.is_left_to_handler(verb, query)
+            && self.api().admit_rate(caller.is_agent(), None).is_err()
+        {
+            (parts.headers).insert(X_ABOVE_RPC_RATE, HeaderValue::from_static("1"));
+        }
+        let received = other_datacenter::received_identity(caller, &parts.headers);
+        let budget = (repeat != Repeat::Never).then(|| self.pool.bodies.clone());
+        let mut write = ForwardedWrite {
+            body: ReplayBody::new(body, budget),
+            write: match repeat {
+                Repeat::Never => OutgoingWrite::at_most_once(),
+                Repeat::Once => received.map_or_else(OutgoingWrite::exactly_once, OutgoingWrite::relayed),
+                Repeat::Freely => OutgoingWrite::idempotent(),
+            },
+            since: WritesSince::Destination,
+            arrived: other_datacenter::arrival(caller, &parts.headers),
+            progress: parts.extensions.remove(),
+            request: if self.pool.datacenter.is_some() {
+                other_datacenter::write_request(self.api(), &parts, caller)
+            } else {
+                lictor_proxy::write_request(parts)
+            },
+        };
+        let (is_relayed, distant) = (
+            received.is_some(),
+            datacenter.filter(|_| self.distant.is_some() && repeat == Repeat::Once),
+        );
         Box::pin(async move {
-            let response = match this.admit(&api, class, &caller).await {
-                Ok(guard) => this.proxy.read(class, &request, guard).await,
+            let result = match self.admit().await {
+                Ok(guard) => {
+                    if let Some(datacenter) = distant {
+                        // The identity must name an index of the cluster that applies the write.
+                        write.since =
+                            WritesSince::Given(Box::pin(self.api().node.writes_since_in(&datacenter)).await);
+                    }
+                    self.pool.proxy.write(self.class, write, guard).await
+                }
                 Err(error) => Err(error),
             };
-            this.client_response(&api, route, token, response.map(passed_through))
+            let header = is_relayed
+                .then(|| attempt_header(Self::relayed_end(&result)))
+                .flatten();
+            let mut response =
+                self.client_response(token, result.map(|(response, _)| passed_through(response)));
+            response.headers_mut().extend(header);
+            response
         })
     }
 
-    fn to_write(
-        &self,
-        api: &ApiState,
-        route: &Route,
-        verb: Verb,
-        mut parts: Parts,
-        body: Incoming,
-    ) -> ForwardedWrite {
-        let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
-        let repeat = route.repeat(query);
-        if route.policy.rate.is_left_to_handler(verb, query) && api.admit_rate(false, None).is_err() {
-            parts
-                .headers
-                .insert(X_ABOVE_RPC_RATE, HeaderValue::from_static("1"));
-        }
-        let budget = (repeat != Repeat::Never).then(|| self.bodies.clone());
-        ForwardedWrite {
-            body: ReplayBody::new(UnreadBody::new(body, &parts.headers), budget),
-            write: match repeat {
-                Repeat::Never => OutgoingWrite::at_most_once(),
-                Repeat::Once => OutgoingWrite::exactly_once(),
-                Repeat::Freely => OutgoingWrite::idempotent(),
-            },
-            arrived: Instant::now(),
-            progress: parts.extensions.remove(),
-            request: lictor_proxy::write_request(parts),
+    /// Returns how a client agent's attempt has ended that this server has passed to another datacenter. The agent repeats the
+    /// write only if that can help: this server has already waited for a leader there, and knows whether the link is down.
+    fn relayed_end<T>(result: &Result<(T, AttemptEnd), ForwardError>) -> AttemptEnd {
+        match result {
+            Ok((_, AttemptEnd::Completed)) => AttemptEnd::Completed,
+            Err(ForwardError::Stopping) => AttemptEnd::Declined,
+            Ok((_, AttemptEnd::Lost)) | Err(ForwardError::OutcomeUnknown(_)) => AttemptEnd::Lost,
+            Ok(_) | Err(_) => AttemptEnd::Refused,
         }
     }
 
     /// Forwards a read with `?cached`, and serves its last result if no server responds.
     fn read_cached(
-        self: Arc<Self>,
-        api: Arc<ApiState>,
-        route: &'static Route,
+        self,
         read: CachedRead,
-        forwarded: (RequestClass, ForwardedRequest, ListRequest, RequestAuthorizer),
+        request: ForwardedRequest,
+        list: ListRequest,
     ) -> BoxFuture<'static, Response<Body>> {
-        let inputs = (Arc::clone(&self), Arc::clone(&api), forwarded);
+        let inputs = (self.clone(), request);
         let forward = move || {
-            let (this, api, (class, request, list, caller)) = inputs.clone();
-            async move { this.read_list(&api, class, request, list, &caller).await }
+            let (this, request) = inputs.clone();
+            async move { this.read_list(request, list).await }
         };
         Box::pin(async move {
-            let response = Arc::clone(&self.last_results)
-                .serve(Arc::clone(&api), read, forward)
+            let response = Arc::clone(&self.forwarder.last_results)
+                .serve(Arc::clone(self.api()), Arc::clone(&self.pool), read, forward)
                 .await;
-            self.client_response(&api, route, None, response)
+            self.client_response(None, response)
         })
     }
 
@@ -203,76 +290,92 @@ impl Upstream {
     /// have last results.
     fn client_response(
         &self,
-        api: &ApiState,
-        route: &Route,
         token: Option<Box<TokenDigest>>,
         response: Result<Response<Body>, ForwardError>,
     ) -> Response<Body> {
         let response = match (response, token) {
-            (Ok(response), Some(token)) => self.last_results.watch_for_denial(*token, response),
+            (Ok(response), Some(token)) => self.forwarder.last_results.watch_for_denial(*token, response),
             (Ok(response), None) => response,
-            (Err(error), _) => error_response(to_api_error(route, &error)),
+            (Err(error), _) => {
+                self.pool.failures.inc();
+                error_response(to_api_error(self.route, &error))
+            }
         };
-        with_agent_headers(api, response)
+        with_agent_headers(self.api(), response)
     }
 
     /// Forwards a read that names this agent's copy of the list. If the response cannot be completed from that copy,
     /// repeats the read without it.
     async fn read_list(
         &self,
-        api: &ApiState,
-        class: RequestClass,
         mut request: ForwardedRequest,
         list: ListRequest,
-        caller: &RequestAuthorizer,
     ) -> Result<Response<Body>, ForwardError> {
-        let base = HeaderValue::try_from(self.bases.base_of(list.query).simple().to_string());
-        if let Ok(base) = base {
+        let bases = &self.forwarder.bases;
+        if let Ok(base) = HeaderValue::try_from(bases.base_of(list.query).simple().to_string()) {
             request.set_header(X_BASE, base);
         }
         loop {
-            let guard = self.admit(api, class, caller).await?;
-            let response = self.proxy.read(class, &request, guard).await?;
+            let guard = self.admit().await?;
+            let response = self.pool.proxy.read(self.class, &request, guard).await?;
             if !request.remove_header(&X_BASE) {
                 return Ok(passed_through(response));
             }
             // Box this future to keep that of a waiting query small.
-            if let Some(response) = Box::pin(self.bases.complete(list, response, &api.writer_pool)).await {
+            if let Some(response) = Box::pin(bases.complete(list, response, &self.api().writer_pool)).await {
                 return Ok(response);
             }
         }
     }
 
-    /// Admits a request, or fails if its token has used up its share. Without ACLs, the connection pool's own
-    /// limit suffices.
+    /// Admits a request, or fails if its datacenter is unreachable, or if its datacenter or token has used up its share.
     ///
     /// The servers authorize forwarded requests, so the agent usually tells callers apart by their secrets, without
     /// resolving them. Anyone can make up secrets, however. Once half of the capacity is in use, the agent therefore
     /// resolves each token, and counts those that it cannot resolve as anonymous.
-    async fn admit(
-        &self,
-        api: &ApiState,
-        class: RequestClass,
-        caller: &RequestAuthorizer,
-    ) -> Result<Guard, ForwardError> {
-        if !api.acl.is_enabled() {
-            return Ok(None);
+    async fn admit(&self) -> Result<Guard, ForwardError> {
+        let (pool, class, authz) = (&self.pool, self.class as usize, &self.authz);
+        if let Some(reason) = pool
+            .datacenter
+            .as_ref()
+            .and_then(|datacenter| datacenter.outage())
+        {
+            return Err(ForwardError::Failed(reason));
         }
-        let (quota, capacity) = (&self.quotas[class as usize], class.capacity());
-        let mut is_anonymous = caller.is_anonymous();
-        if !is_anonymous && quota.total() >= capacity / 2 {
-            // Box this rarely needed future to keep the future of every request small.
-            Box::pin(caller.prefetch()).await;
-            is_anonymous = caller.check_token().is_err();
-        }
-        let secret = if is_anonymous { "" } else { caller.secret() };
-        let charge = quota.try_charge(Some(CallerId::of(secret.as_bytes())), 1, capacity);
-        let Some(charge) = charge else {
-            api.forwarding.refused.inc();
-            return Err(ForwardError::Busy);
+        let refuse = |error| {
+            pool.metrics.refused.inc();
+            error
         };
-        Ok(Some(Box::new(charge)))
+        let capacity = pool.proxy.capacity(self.class);
+        let share = self
+            .distant
+            .map(|datacenter| self.forwarder.distant[class].try_charge(Some(datacenter), 1, capacity / 2));
+        let share = share
+            .map(|share| share.ok_or_else(|| refuse(ForwardError::DatacenterBusy)))
+            .transpose()?;
+        let has_acls = self.api().acl.is_enabled();
+        // Requests also wait for a connection, which a cut link never opens. The pool's own limit does not count those.
+        if !has_acls && pool.datacenter.is_none() {
+            return Ok(share.map(|share| Box::new(share) as _));
+        }
+        let mut is_anonymous = !has_acls || authz.is_anonymous();
+        if !is_anonymous && pool.quotas[class].total() >= capacity / 2 {
+            // Box this rarely needed future to keep the future of every request small.
+            Box::pin(authz.prefetch()).await;
+            is_anonymous = authz.check_token().is_err();
+        }
+        let secret = if is_anonymous { "" } else { authz.secret() };
+        let charge =
+            pool.quotas[class].try_charge(has_acls.then(|| CallerId::of(secret.as_bytes())), 1, capacity);
+        Ok(Some(Box::new((
+            charge.ok_or_else(|| refuse(pool.proxy.busy()))?,
+            share,
+        ))))
     }
+}
+
+fn query_of(parts: &Parts) -> Query<'_> {
+    Query::new(parts.uri.query().unwrap_or_default().as_bytes())
 }
 
 /// Classifies a request as small, large or blocking. Each class is forwarded on its own pooled connections.
@@ -298,7 +401,9 @@ fn reads_one_row(route: &Route, query: Query<'_>) -> bool {
 
 pub(super) fn to_api_error(route: &Route, error: &ForwardError) -> ApiError {
     match error {
-        ForwardError::Busy => ApiError::too_many("forwarded requests", error.to_string()),
+        ForwardError::Busy | ForwardError::DatacenterBusy => {
+            ApiError::too_many("forwarded requests", error.to_string())
+        }
         ForwardError::Stopping => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
         ForwardError::BodyAborted => body::unexpected_eof(route.body),
         ForwardError::Failed(_) | ForwardError::OutcomeUnknown(_) => ApiError::internal(error.to_string()),
@@ -315,6 +420,8 @@ pub(super) fn error_response(error: ApiError) -> Response<Body> {
 
 /// Adds the operator-configured headers to a response for this agent's client.
 pub(super) fn with_agent_headers(api: &ApiState, mut response: Response<Body>) -> Response<Body> {
+    // This header describes the agent that the client has contacted.
+    response.headers_mut().remove(X_TRANSLATE_ADDRESSES);
     for (name, value) in &*api.options().response_headers {
         response
             .headers_mut()

@@ -1,4 +1,4 @@
-//! A client agent's last results of `?cached` reads, which it serves while no server responds.
+//! The last results of forwarded `?cached` reads, which an agent serves while no server of their datacenter responds.
 //!
 //! The agent cannot authorize a read. It therefore serves a result only to the token that a server sent it to, and only
 //! until that token expires or is denied, or a snapshot is restored. Equal bodies share their memory.
@@ -13,7 +13,7 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use lictor_auth::{DownPolicy, now_ns};
-use lictor_node::ReadError;
+use lictor_node::{ReadError, UNREACHABLE_MESSAGE};
 use lictor_proto::Sha256;
 use lictor_proxy::ForwardError;
 use parking_lot::Mutex;
@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::request::api_state::ApiState;
 use crate::request::cache_control::X_CACHE_UNTIL_NS;
 use crate::request::context::{self, ParsedHeaders};
+use crate::request::datacenters::Pool;
 use crate::request::query_string::Query;
 use crate::request::read_options::{self, ReadOptions};
 use crate::request::route::Route;
@@ -48,7 +49,7 @@ const LATE_READS_MAX: usize = 64;
 type Digest = [u8; 32];
 type Forwarded = Result<Response<Body>, ForwardError>;
 
-/// Identifies a token without holding its secret.
+/// Identifies a token in one datacenter without holding its secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TokenDigest(Digest);
 
@@ -98,17 +99,21 @@ impl CachedRead {
     ///
     /// # Errors
     ///
-    /// Returns the server's error for an invalid parameter, or for another datacenter.
-    pub(super) fn parse(api: &ApiState, route: &Route, parts: &Parts) -> Result<Self, ApiError> {
+    /// Returns the server's error for an invalid parameter.
+    pub(super) fn parse(
+        api: &ApiState,
+        route: &Route,
+        parts: &Parts,
+        datacenter: Option<&str>,
+    ) -> Result<Self, ApiError> {
         let (path, text) = (parts.uri.path().as_bytes(), parts.uri.query().unwrap_or_default());
         let (query, headers) = (Query::new(text.as_bytes()), ParsedHeaders::parse(&parts.headers));
         let options =
             read_options::parse(query, headers, &api.limits)?.for_route(route, path, query, headers);
-        context::check_datacenter(query, api)?;
         let mut target = query.canonical_target(path);
         target.push(headers.gzip.into());
         Ok(Self {
-            key: (TokenDigest::of(parts), Sha256::digest(target)),
+            key: (TokenDigest::of(parts, datacenter), Sha256::digest(target)),
             options,
             arrived: Instant::now(),
         })
@@ -116,11 +121,13 @@ impl CachedRead {
 }
 
 impl TokenDigest {
-    fn of(parts: &Parts) -> Self {
+    /// `datacenter` is set if the request is for another one. The same secret may be valid here and unknown there.
+    fn of(parts: &Parts, datacenter: Option<&str>) -> Self {
         let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
-        Self(Sha256::digest(
-            context::token(query, &parts.headers).unwrap_or_default(),
-        ))
+        let local = Sha256::digest(context::token(query, &parts.headers).unwrap_or_default());
+        Self(datacenter.map_or(local, |name| {
+            Sha256::digest([&[0xff], &local[..], name.as_bytes()].concat())
+        }))
     }
 }
 
@@ -144,6 +151,7 @@ impl LastResults {
     pub(super) async fn serve<F: Future<Output = Forwarded> + Send + 'static>(
         self: Arc<Self>,
         api: Arc<ApiState>,
+        pool: Arc<Pool>,
         read: CachedRead,
         forward: impl Fn() -> F + Send + 'static,
     ) -> Forwarded {
@@ -173,7 +181,7 @@ impl LastResults {
             if !wait.is_zero() {
                 sleep_until(due).await;
             }
-            if api.node.upstream_server().is_some() {
+            if pool.proxy.has_server() {
                 sleep(wait / 16 + RESPONSE_GRACE).await;
             }
         };
@@ -184,7 +192,7 @@ impl LastResults {
                 if let Some(last) = self.get(&api, read) {
                     // If the server is merely slow, its response must still replace the last result.
                     let permit = Arc::clone(&self.late_reads).try_acquire_owned();
-                    if let (Ok(permit), Some(_)) = (permit, api.node.upstream_server()) {
+                    if let (Ok(permit), true) = (permit, pool.proxy.has_server()) {
                         tokio::spawn(async move { drop((attempts.await, permit)) });
                     }
                     return Ok(last);
@@ -199,9 +207,9 @@ impl LastResults {
     }
 
     /// Returns the token of a request, if it may have results.
-    pub(super) fn token_of(&self, parts: &Parts) -> Option<Box<TokenDigest>> {
+    pub(super) fn token_of(&self, parts: &Parts, datacenter: Option<&str>) -> Option<Box<TokenDigest>> {
         let has_results = !self.results.lock().by_key.is_empty();
-        has_results.then(|| Box::new(TokenDigest::of(parts)))
+        has_results.then(|| Box::new(TokenDigest::of(parts, datacenter)))
     }
 
     /// Drops all results of `token` if `response` says that the token does not exist. The response may be of any route.
@@ -294,9 +302,10 @@ impl LastResults {
             }
         };
         let is_unavailable = head.status.is_server_error()
-            && [ReadError::NoLeader, ReadError::Stopping]
-                .iter()
-                .any(|error| body == error.to_string());
+            && (body.starts_with(UNREACHABLE_MESSAGE.as_bytes())
+                || [ReadError::NoLeader, ReadError::Stopping]
+                    .iter()
+                    .any(|error| body == error.to_string()));
         let may_keep = (api.options().acl.as_ref()).is_none_or(|acl| acl.down_policy != DownPolicy::Deny);
         match token_expires_ns {
             _ if is_unavailable => {}

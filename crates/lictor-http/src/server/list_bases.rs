@@ -86,8 +86,8 @@ impl ListBases {
         }
     }
 
-    pub(super) fn query_id(&self, target: &[u8], secret: Option<&str>) -> QueryId {
-        QueryId(self.hasher.hash_one((target, secret)))
+    pub(super) fn query_id(&self, target: &[u8], secret: Option<&str>, datacenter: Option<&str>) -> QueryId {
+        QueryId(self.hasher.hash_one((target, secret, datacenter)))
     }
 
     /// Returns the ID of the query's latest list, or the nil ID.
@@ -217,7 +217,7 @@ impl ListBases {
     pub(super) fn export(&self, encoder: &mut MetricsEncoder) {
         encoder.counters(
             "lictor.client.lists_total",
-            "Total number of lists that this client agent received as a delta or in full, or had to request again.",
+            "Total number of lists that this agent received from a server as a delta or in full, or had to request again.",
             "result",
             [
                 ("delta", self.deltas.get()),

@@ -29,7 +29,9 @@ pub(super) fn identify(
     }
     let is_repeatable = ctx.route.repeat(ctx.query()) != Repeat::Never;
     let received = match ctx.caller.peer() {
-        Some(TunnelPeer::Agent | TunnelPeer::Server) => decode_identity(&parts.headers),
+        Some(TunnelPeer::Agent | TunnelPeer::Server | TunnelPeer::ForeignServer) => {
+            decode_identity(&parts.headers)
+        }
         Some(TunnelPeer::OldAgent) | None => Some(None),
     };
     let received = received.filter(|received| is_repeatable || received.is_none());

@@ -22,7 +22,8 @@ use super::Server;
 use super::admission;
 use super::audit;
 use super::diversion::{self, Diversion, Diverter};
-use super::forwarding::Upstream;
+use super::forwarding::{Forwarder, Outgoing};
+use super::other_datacenter;
 use super::repeated_writes;
 use super::request_defaults::{self, Hold};
 use super::request_log;
@@ -58,9 +59,9 @@ pub(crate) enum ResponseFuture {
         Option<CorsHeaders>,
         Trace,
     ),
-    /// A request that a client agent has forwarded to a server.
+    /// A request that this agent has forwarded to a server.
     Forwarded(BoxFuture<'static, Response<Body>>, Option<CorsHeaders>, Trace),
-    /// A response future of any other variant, wrapped so that the request is written to the audit log or the debug log.
+    /// A response future of any other variant, wrapped so that the request is logged, or its body is read first.
     Logged(BoxFuture<'static, Response<Body>>),
 }
 
@@ -134,7 +135,20 @@ struct RequestTiming {
 }
 
 /// Handles one request, with audit logging and debug logging if they are enabled.
-pub(crate) fn call(server: &Arc<Server>, request: Request<Incoming>, caller: &Caller) -> ResponseFuture {
+pub(crate) fn call(server: &Arc<Server>, mut request: Request<Incoming>, caller: &Caller) -> ResponseFuture {
+    if !other_datacenter::depends_on_body(&server.api, &request, caller) {
+        return call_with_logs(server, request, caller);
+    }
+    let (server, caller) = (Arc::clone(server), caller.clone());
+    ResponseFuture::Logged(Box::pin(async move {
+        match other_datacenter::take_datacenter_from_body(&server.api, &mut request).await {
+            Ok(()) => call_with_logs(&server, request, &caller).await,
+            Err(error) => api_response(&server.api, error.into_reply(), HeaderMap::new()).await,
+        }
+    }))
+}
+
+fn call_with_logs(server: &Arc<Server>, request: Request<Incoming>, caller: &Caller) -> ResponseFuture {
     let original = diversion::original_caller(caller, request.headers());
     let caller = original.as_ref().unwrap_or(caller);
     let handle = |request| match &server.api.audit {
@@ -263,15 +277,18 @@ fn dispatch(
         Ok(None) => return api_response(api, wrong_method(route, &parts), parts.headers),
         Err(rejection) => return api_response(api, rejection.into_reply(), parts.headers),
     };
-    if let Some(upstream) = &server.upstream
-        && Upstream::should_forward(api, route)
-        && let Some(body) = body.take()
-    {
-        let may_block = is_potentially_blocking(&parts.uri);
-        let trace = Trace::forwarded(api, timing.labels, timing.started, may_block);
-        let forwarded =
-            Hold::of(api, route, &parts, caller).apply(upstream.forward(api, route, verb, parts, body));
-        return ResponseFuture::Forwarded(forwarded, None, trace);
+    other_datacenter::restore_body(route, &parts, &mut body);
+    let datacenter = other_datacenter::destination(api, route, query);
+    if datacenter.is_some() || server.upstream.is_some() && Forwarder::should_forward(api, route) {
+        let outgoing = Outgoing {
+            route,
+            verb,
+            parts,
+            body,
+            caller,
+            datacenter,
+        };
+        return forward(server, outgoing, timing);
     }
     let param = &decoded[param_at..];
     let is_stream = verb == Verb::Get && event_stream::is_requested(&parts.headers) && !query.has("raw");
@@ -288,11 +305,36 @@ fn dispatch(
     start_handler(&server.diverter, ctx, parts, is_stream, timing)
 }
 
-/// Fills in the token and the consistency mode that this agent's configuration gives to a request without them.
+/// Forwards a request to a client agent's upstream server, or else to the other datacenter that it names.
+fn forward(server: &Server, outgoing: Outgoing<'_>, timing: &RequestTiming) -> ResponseFuture {
+    let (api, route, caller) = (&server.api, outgoing.route, outgoing.caller);
+    // A request is never relayed through a third datacenter.
+    let named = outgoing
+        .datacenter
+        .as_deref()
+        .filter(|_| caller.foreign().is_none());
+    let Some(pool) = (server.upstream.clone()).or_else(|| api.datacenters.pool(&api.node, named?)) else {
+        let error = ApiError::no_path_to_datacenter();
+        let has_read_headers = outgoing.verb == Verb::Get && route.is_filtered;
+        let error = if has_read_headers {
+            error.with_failed_read_headers()
+        } else {
+            error
+        };
+        return api_response(api, error.into_reply(), outgoing.parts.headers);
+    };
+    let may_block = is_potentially_blocking(&outgoing.parts.uri);
+    let trace = Trace::forwarded(api, timing.labels, timing.started, may_block);
+    let hold = Hold::of(api, route, &outgoing.parts, caller);
+    ResponseFuture::Forwarded(hold.apply(server.forwarder.forward(pool, outgoing)), None, trace)
+}
+
+/// Applies this agent's default token, consistency mode and address translation to a request of its own client.
 fn apply_defaults(api: &ApiState, caller: &Caller, parts: &mut Parts) {
     context::apply_agent_default_token(api, caller.is_agent(), parts);
     if !caller.is_agent() {
         request_defaults::apply_consistency(api, &mut parts.uri);
+        other_datacenter::apply_translation(api, &mut parts.uri);
     }
 }
 

@@ -23,7 +23,7 @@ impl Service for Server {
     }
 
     fn needs_progress(&self) -> bool {
-        self.upstream.is_some() || self.api.node.can_divert()
+        self.upstream.is_some() || self.api.node.can_divert() || self.api.node.is_federated()
     }
 
     fn may_block(uri: &Uri) -> bool {

@@ -157,7 +157,7 @@ async fn invalid_options_are_reported_before_missing_name() {
             ("ns=x&index=x", "Invalid query parameter: \"ns\""),
             ("index=x", "Invalid index"),
             ("stale&consistent", "Cannot specify ?stale"),
-            ("dc=nope", "Missing "),
+            ("dc=dc1", "Missing "),
         ] {
             let response = client.get(&format!("{target}?{query}")).await;
             assert_eq!(response.status, 400, "{target}?{query}");
@@ -167,6 +167,12 @@ async fn invalid_options_are_reported_before_missing_name() {
                 response.text()
             );
         }
+        // The destination validates a request for another datacenter.
+        let response = client.get(&format!("{target}?dc=nope")).await;
+        assert_eq!(
+            (response.status, &*response.text()),
+            (500, "No path to datacenter")
+        );
     }
     // These routes validate only some of the consistency and blocking parameters, or none, so an invalid one
     // may be ignored.

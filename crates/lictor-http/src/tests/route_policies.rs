@@ -95,6 +95,7 @@ fn agent(may_exchange_keys: bool) -> Caller {
         node: "web-1".into(),
         may_exchange_keys,
         peer: lictor_node::TunnelPeer::Agent,
+        foreign: None,
     }
 }
 

@@ -1,5 +1,5 @@
-//! The server to which this process forwards HTTP requests: a client agent's upstream server, or the leader of a server
-//! that lags.
+//! The server to which this process forwards HTTP requests: a client agent's upstream server, the leader of a server
+//! that lags, or a server of another datacenter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use lictor_proto::{LogIndex, RaftId};
 use uuid::Uuid;
 
 use crate::client_agent::server_connection::Upstream;
+use crate::federation::remote_datacenter::RemoteDatacenter;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::{Transport, rpc_kind};
 
@@ -23,6 +24,7 @@ pub struct Destination(Target);
 enum Target {
     Upstream(Arc<Upstream>),
     Leader(Arc<Leader>),
+    Datacenter(Arc<RemoteDatacenter>),
 }
 
 #[derive(Debug)]
@@ -41,11 +43,31 @@ impl Destination {
         Self(Target::Leader(Arc::new(Leader { replica, transport })))
     }
 
+    /// Returns the destination of the requests for another datacenter.
+    pub fn datacenter(datacenter: Arc<RemoteDatacenter>) -> Self {
+        Self(Target::Datacenter(datacenter))
+    }
+
+    /// Returns whether the server is in another datacenter, so that a round trip may take long.
+    pub fn is_distant(&self) -> bool {
+        matches!(self.0, Target::Datacenter(_))
+    }
+
+    /// Waits while it is open whether the destination can be reached. Returns the error for a request that must give up.
+    /// A request that `is_blocking` outlasts a short cut.
+    pub async fn outage(&self, is_blocking: bool) -> Option<String> {
+        match &self.0 {
+            Target::Datacenter(datacenter) => Box::pin(datacenter.wait_for_server(is_blocking)).await.err(),
+            Target::Upstream(_) | Target::Leader(_) => None,
+        }
+    }
+
     /// Returns the current server, if there is one.
     pub fn server(&self) -> Option<RaftId> {
         match &self.0 {
             Target::Upstream(upstream) => upstream.current_server(),
             Target::Leader(leader) => leader.server(),
+            Target::Datacenter(datacenter) => datacenter.server(),
         }
     }
 
@@ -55,15 +77,17 @@ impl Destination {
             Target::Upstream(upstream) => upstream.server_changed(known).await,
             // Box this rare future, so that it does not enlarge that of an agent's blocking query.
             Target::Leader(leader) => Box::pin(leader.changed(known)).await,
+            Target::Datacenter(datacenter) => Box::pin(datacenter.changed(known)).await,
         }
     }
 
     /// Waits until another server has taken the place of `known`, or this server has become the leader itself. Unlike
-    /// [`Self::changed`], it keeps waiting while there is no server.
+    /// [`Self::changed`], it keeps waiting while this datacenter has no server.
     pub async fn replaced(&self, known: RaftId) {
         match &self.0 {
             Target::Upstream(upstream) => upstream.server_replaced(known).await,
             Target::Leader(leader) => leader.replaced(known).await,
+            Target::Datacenter(datacenter) => datacenter.changed(known).await,
         }
     }
 
@@ -72,6 +96,8 @@ impl Destination {
         match &self.0 {
             Target::Upstream(upstream) => upstream.leader_contact_lost().await,
             Target::Leader(leader) => Box::pin(leader.contact_lost()).await,
+            // The server there reports the loss of its leader, and `outage` the loss of the server.
+            Target::Datacenter(_) => std::future::pending().await,
         }
     }
 
@@ -82,22 +108,30 @@ impl Destination {
     ///
     /// Returns an error if no server is available before the timeout or the stream cannot be opened.
     pub async fn open_tunnel(&self) -> Result<(RaftId, RawStream), NotSentReason> {
-        let (server, peers) = match &self.0 {
-            Target::Upstream(upstream) => (upstream.wait_for_server().await, Some(&upstream.peers)),
-            Target::Leader(leader) => (leader.server(), leader.transport.peers()),
+        let (server, address, mut stream) = match &self.0 {
+            Target::Upstream(upstream) => {
+                self.open_stream(upstream.wait_for_server().await, Some(&upstream.peers))
+                    .await?
+            }
+            Target::Leader(leader) => {
+                self.open_stream(leader.server(), leader.transport.peers())
+                    .await?
+            }
+            Target::Datacenter(datacenter) => {
+                let (server, stream) = datacenter.open_stream().await?;
+                (server.raft_id, server.address.into(), stream)
+            }
         };
-        let unknown = || NotSentReason::Unreachable(self.explain_missing_server());
-        let (server, peers) = server.zip(peers).ok_or_else(unknown)?;
-        let address = peers.address_of(server).unwrap_or_default();
-        let opened = tokio::select! {
-            opened = peers.open_bulk_stream(server, rpc_kind::AGENT_TUNNEL, &[]) => opened,
-            () = self.changed(server) => return Err(NotSentReason::Timeout),
-        };
-        let mut stream = opened.inspect_err(|_| self.report_failure(server))?.into_raw();
         // A server closes the stream if this process is over its stream limit, so wait for its first bytes before sending
         // a request.
         match tokio::time::timeout(GREETING_TIMEOUT, stream.wait_for_data()).await {
             Ok(Ok(())) => Ok((server, stream)),
+            Ok(Err(_)) if self.is_distant() => {
+                self.report_failure(server);
+                Err(NotSentReason::Unreachable(format!(
+                    "the server at {address} closed the new connection"
+                )))
+            }
             Ok(Err(_)) => Err(NotSentReason::Unreachable(format!(
                 "the server at {address} closed the new connection; if it is at its connection limit, raise its open \
                  file limit"
@@ -106,10 +140,32 @@ impl Destination {
         }
     }
 
-    /// Reports a failure of `server`. If that is still a client agent's upstream server, the agent looks for another one.
+    /// Opens the stream of a tunnel within this datacenter, and returns it with the server's Raft ID and address.
+    async fn open_stream(
+        &self,
+        server: Option<RaftId>,
+        peers: Option<&Peers>,
+    ) -> Result<(RaftId, Arc<str>, RawStream), NotSentReason> {
+        let unknown = || NotSentReason::Unreachable(self.explain_missing_server());
+        let (server, peers) = server.zip(peers).ok_or_else(unknown)?;
+        let address = peers.address_of(server).unwrap_or_default();
+        let opened = tokio::select! {
+            opened = peers.open_bulk_stream(server, rpc_kind::AGENT_TUNNEL, &[]) => opened,
+            () = self.changed(server) => return Err(NotSentReason::Timeout),
+        };
+        Ok((
+            server,
+            address,
+            opened.inspect_err(|_| self.report_failure(server))?.into_raw(),
+        ))
+    }
+
+    /// Reports a failure of `server`. If that is still the current one, and not the leader, this process looks for another.
     pub fn report_failure(&self, server: RaftId) {
-        if let Target::Upstream(upstream) = &self.0 {
-            upstream.report_server_failure(server);
+        match &self.0 {
+            Target::Upstream(upstream) => upstream.report_server_failure(server),
+            Target::Datacenter(datacenter) => datacenter.report_failure(server),
+            Target::Leader(_) => {}
         }
     }
 
@@ -118,23 +174,26 @@ impl Destination {
         match &self.0 {
             Target::Upstream(upstream) => upstream.writes_since(server),
             Target::Leader(leader) => leader.replica.writes_since(),
+            Target::Datacenter(datacenter) => datacenter.writes_since(),
         }
     }
 
     /// Returns a counter that increases whenever this process's primary key or certificate changes. A connection opened at
-    /// an earlier value was authenticated with the old one.
+    /// an earlier value was authenticated with the old one. The counter of another datacenter also increases after a cut.
     pub fn key_generation(&self) -> u64 {
         match &self.0 {
             Target::Upstream(upstream) => upstream.peers.key_epoch(),
             Target::Leader(leader) => leader.transport.peers().map_or(0, Peers::key_epoch),
+            Target::Datacenter(datacenter) => datacenter.generation(),
         }
     }
 
-    /// Returns the ID of a client agent's cluster. It changes when the agent follows a recovery from quorum loss.
+    /// Returns the ID of the destination's cluster, unless that is this server's. It changes with a recovery from quorum loss.
     pub fn cluster(&self) -> Option<Uuid> {
         match &self.0 {
             Target::Upstream(upstream) => Some(upstream.cluster()?.0),
             Target::Leader(_) => None,
+            Target::Datacenter(datacenter) => datacenter.cluster(),
         }
     }
 
@@ -142,7 +201,7 @@ impl Destination {
     pub fn knows_servers(&self) -> bool {
         match &self.0 {
             Target::Upstream(upstream) => upstream.has_known_a_server(),
-            Target::Leader(_) => true,
+            Target::Leader(_) | Target::Datacenter(_) => true,
         }
     }
 
@@ -151,6 +210,7 @@ impl Destination {
         match &self.0 {
             Target::Upstream(upstream) => upstream.explain_missing_server(),
             Target::Leader(_) => "No cluster leader".to_owned(),
+            Target::Datacenter(datacenter) => datacenter.explain_outage(),
         }
     }
 }

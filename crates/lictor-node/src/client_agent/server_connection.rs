@@ -68,7 +68,7 @@ const REBALANCE_DELAY: Duration = Duration::from_secs(60);
 /// Minimum interval between warnings that no server was found.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before retrying a failed RPC.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Timeout for a join or a graceful leave.
 const JOIN_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of addresses from join requests.

@@ -50,8 +50,9 @@ pub type AgentAuthorizer = Box<dyn Fn(&str, &Command) -> Result<(), AgentDenied>
 /// client agent.
 pub type NodeAuthorizer = Box<dyn Fn(&str, &str) -> Result<(), String> + Send + Sync>;
 
-/// Executes a DNS lookup for the client agent with the given node name. Returns an encoded `DnsLookupReply`.
-pub type DnsLookupHandler = Box<dyn Fn(&str, DnsLookup) -> BoxFuture<'static, Bytes> + Send + Sync>;
+/// Executes a DNS lookup for the client agent with the given node name, or else for another datacenter. Returns an encoded
+/// `DnsLookupReply`.
+pub type DnsLookupHandler = Box<dyn Fn(Option<&str>, DnsLookup) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
 /// An [`AgentAuthorizer`] denied a command. The message is sent to the client agent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -73,11 +74,13 @@ pub(crate) struct AgentRegistry {
     tunnel_receiver: Mutex<Option<mpsc::Receiver<Tunnel>>>,
 }
 
-/// A stream over which a client agent forwards HTTP API requests to this server.
+/// A stream over which a client agent or another server forwards HTTP API requests to this server.
 #[derive(Debug)]
 pub struct Tunnel {
     /// Node name of the client agent.
     pub agent: Arc<str>,
+    /// The datacenter and IP address of a [`TunnelPeer::ForeignServer`].
+    pub foreign: Option<(Arc<str>, std::net::IpAddr)>,
     /// Whether the agent has proved a cluster key, or this server has none to protect.
     pub may_exchange_keys: bool,
     /// The kind of process that has opened the tunnel.
@@ -97,6 +100,8 @@ pub enum TunnelPeer {
     Agent,
     /// A server that lags. It also names the client agent from which it has a request.
     Server,
+    /// A server of another datacenter. It names the agent from which it has a request, and has none of an agent's exemptions.
+    ForeignServer,
 }
 
 impl fmt::Debug for AgentRegistry {
@@ -138,10 +143,22 @@ impl AgentRegistry {
 
     /// Passes a client agent's tunnel, which carries its HTTP API requests, to the HTTP server and waits
     /// until the tunnel is closed.
-    async fn serve_tunnel(&self, agent: &str, may_exchange_keys: bool, peer: TunnelPeer, stream: RawStream) {
+    async fn serve_tunnel(
+        &self,
+        remote: &RemotePeer,
+        may_exchange_keys: bool,
+        peer: TunnelPeer,
+        stream: RawStream,
+    ) {
         let (open, closed) = oneshot::channel::<()>();
         let tunnel = Tunnel {
-            agent: agent.into(),
+            agent: remote.identity.name.as_str().into(),
+            foreign: (peer == TunnelPeer::ForeignServer).then(|| {
+                (
+                    remote.identity.datacenter.as_str().into(),
+                    remote.socket.ip().to_canonical(),
+                )
+            }),
             may_exchange_keys,
             peer,
             stream,
@@ -257,21 +274,22 @@ impl AgentService {
         large_reply::send(stream, std::iter::once(header).chain(rows)).await;
     }
 
-    /// Handles [`rpc_kind::AGENT_TUNNEL`]. The agent's name appears in the audit log and is the default node
-    /// of new sessions, so the tunnel is refused if the name belongs to another node.
+    /// Handles [`rpc_kind::AGENT_TUNNEL`] and [`rpc_kind::WAN_TUNNEL`]. An agent's name appears in the audit log and is the
+    /// default node of new sessions, so the tunnel is refused if the name belongs to another node.
     pub(crate) async fn serve_tunnel(&self, remote: &RemotePeer, stream: BulkStream) {
         let agent = &remote.identity;
         let may_exchange_keys =
             remote.has_cluster_key || self.transport.peers().and_then(Peers::keys).is_none();
         let is_member = self.replica.membership().name(agent.raft_id) == Some(&*agent.name);
         let peer = match remote.max_cluster_version {
+            _ if remote.role == Role::ForeignServer => TunnelPeer::ForeignServer,
             2.. if is_member && remote.role == Role::Server => TunnelPeer::Server,
             _ if self.ownership(agent).is_err() => return,
             2.. => TunnelPeer::Agent,
             _ => TunnelPeer::OldAgent,
         };
         self.registry
-            .serve_tunnel(&agent.name, may_exchange_keys, peer, stream.into_raw())
+            .serve_tunnel(remote, may_exchange_keys, peer, stream.into_raw())
             .await;
     }
 

@@ -36,7 +36,7 @@ pub enum JoinError {
     /// The other server is unreachable, or rejected the handshake.
     #[error(transparent)]
     Rpc(#[from] RpcError),
-    /// The leader refused to readmit a server, with this message.
+    /// The leader refused to readmit a server, or another datacenter could not be joined, with this message.
     #[error("{0}")]
     Refused(String),
     /// The server at this address has this server's Raft ID.

@@ -1,4 +1,4 @@
-//! Operator RPCs: cluster health, leadership transfer and autopilot settings. Any server accepts them and
+//! Operator RPCs: cluster health, leadership transfer, autopilot settings and other datacenters. Any server accepts them and
 //! forwards them to the leader.
 
 use std::time::Duration;
@@ -7,8 +7,8 @@ use lictor_core::{AutopilotConfig, MemberRequest, ProposeError};
 use lictor_proto::v1::operator_reply::Result as Done;
 use lictor_proto::v1::operator_request::Operation;
 use lictor_proto::v1::{
-    AutopilotRow, ClusterHealthReport, MembersContext, OperatorReply, OperatorRequest, ServerHealthReport,
-    SetAutopilot,
+    AutopilotRow, ClusterHealthReport, FederationChange, FederationChanges, MembersContext, OperatorReply,
+    OperatorRequest, ServerHealthReport, SetAutopilot,
 };
 use lictor_proto::{LogIndex, RaftId};
 use lictor_raft::{DiskStatus, Input, MemberChange};
@@ -68,6 +68,16 @@ impl Members {
         Ok(matches!(done, Done::Done(true)))
     }
 
+    /// Has the leader change the table of other datacenters, and waits until this server has applied that.
+    pub(crate) async fn federate(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        changes: Vec<FederationChange>,
+    ) -> Result<(), ProposeError> {
+        let operation = Operation::Federate(FederationChanges { changes });
+        self.operator_rpc(precondition, operation).await.map(drop)
+    }
+
     /// Executes an operator request on the leader.
     async fn operator_rpc(
         &self,
@@ -75,7 +85,7 @@ impl Members {
         request: Operation,
     ) -> Result<Done, ProposeError> {
         let retry = match request {
-            Operation::GetHealth(_) => RetryPolicy::Idempotent,
+            Operation::GetHealth(_) | Operation::Federate(_) => RetryPolicy::Idempotent,
             Operation::TransferTo(_) | Operation::SetAutopilot(_) => RetryPolicy::AtMostOnce,
         };
         let request = OperatorRequest {
@@ -114,6 +124,10 @@ impl Members {
                 Done::Done(true)
             }
             Some(Operation::SetAutopilot(set)) => Done::Done(self.set_autopilot_on_leader(set).await?),
+            Some(Operation::Federate(federate)) => {
+                self.request(MemberRequest::Federate(federate.changes)).await?;
+                Done::Done(true)
+            }
         };
         Ok(OperatorReply {
             applied: raft_status.applied_index().0,

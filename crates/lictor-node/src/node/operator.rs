@@ -62,7 +62,12 @@ impl Node {
     ///
     /// Returns the same errors as [`Self::remove_member`].
     pub async fn leave_as_server(&self) -> Result<(), ProposeError> {
-        self.subsystems().members.leave().await
+        self.subsystems().members.leave().await?;
+        // Other datacenters learn of any other departure from the remaining servers.
+        if self.membership().members().is_sole_voter(self.raft_id()) {
+            self.subsystems().federation.leave().await;
+        }
+        Ok(())
     }
 
     /// Connects this server with the servers at `contact` (`host:port`), for the `join` command. A server without

@@ -96,6 +96,16 @@ pub(crate) const REMAINING_TTL: u16 = 90;
 pub(crate) const TIMER_HANDOVER: u16 = 92;
 /// Requests the session endings that a server has recorded. The request is empty. Response: `SessionEndingList`.
 pub(crate) const SESSION_ENDINGS: u16 = 91;
+/// The periodic greeting of a server of another datacenter. Request: `WanGreeting`. Response: `WanGreetingReply`.
+pub(crate) const WAN_GREETING: u16 = 100;
+/// Unframed stream that carries the HTTP/2 connection of a server of another datacenter.
+pub(crate) const WAN_TUNNEL: u16 = 101;
+/// Looks up catalog rows for a DNS query or a prepared query in another datacenter. Request: `DnsLookup`. Response:
+/// `DnsLookupReply`.
+pub(crate) const WAN_LOOKUP: u16 = 102;
+/// Requests a committed index of another datacenter for a client agent's write. Request: the datacenter's name. Response:
+/// `WritesSinceReply`.
+pub(crate) const WAN_WRITES_SINCE: u16 = 103;
 
 /// The way in which a request arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,9 +117,11 @@ pub(crate) enum Channel {
 /// The peers that may send a request.
 #[derive(Debug, Clone, Copy)]
 enum Callers {
-    /// Servers and client agents.
+    /// Servers and client agents of this datacenter.
     Member,
     Server,
+    /// Servers of other datacenters.
+    ForeignServer,
     /// Client agents that connected without a certificate, to request one.
     Enrollee,
 }
@@ -155,6 +167,10 @@ const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
     (REMAINING_TTL, Channel::Rpc, Callers::Server),
     (SESSION_ENDINGS, Channel::Rpc, Callers::Server),
     (TIMER_HANDOVER, Channel::Rpc, Callers::Server),
+    (WAN_GREETING, Channel::Rpc, Callers::ForeignServer),
+    (WAN_TUNNEL, Channel::Stream, Callers::ForeignServer),
+    (WAN_LOOKUP, Channel::Rpc, Callers::ForeignServer),
+    (WAN_WRITES_SINCE, Channel::Rpc, Callers::Member),
 ];
 
 /// Returns whether a peer with this role may send a request of this kind.
@@ -163,7 +179,8 @@ pub(crate) fn is_allowed(kind: u16, channel: Channel, role: Role) -> bool {
         .iter()
         .find(|row| (row.0, row.1) == (kind, channel));
     row.is_some_and(|(.., callers)| match callers {
-        Callers::Member => role != Role::Enrollee,
+        Callers::Member => matches!(role, Role::Server | Role::Agent),
+        Callers::ForeignServer => role == Role::ForeignServer,
         Callers::Enrollee => role == Role::Enrollee,
         Callers::Server => role == Role::Server,
     })
@@ -203,7 +220,8 @@ mod tests {
                 AGENT_HEARTBEAT,
                 AGENT_PROPOSE,
                 AGENT_LEAVE,
-                RESOLVE_TOKEN
+                RESOLVE_TOKEN,
+                WAN_WRITES_SINCE
             ]
         );
         assert_eq!(
@@ -212,5 +230,14 @@ mod tests {
         );
         assert_eq!(allowed(Channel::Rpc, Role::Enrollee), [AGENT_CERTIFICATE]);
         assert!(allowed(Channel::Stream, Role::Enrollee).is_empty());
+    }
+
+    #[test]
+    fn foreign_servers_may_only_greet_forward_and_look_up() {
+        assert_eq!(
+            allowed(Channel::Rpc, Role::ForeignServer),
+            [WAN_GREETING, WAN_LOOKUP]
+        );
+        assert_eq!(allowed(Channel::Stream, Role::ForeignServer), [WAN_TUNNEL]);
     }
 }

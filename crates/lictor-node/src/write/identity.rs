@@ -51,6 +51,8 @@ pub struct OutgoingWrite {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mode {
     ExactlyOnce,
+    /// Like `ExactlyOnce`, for a write that this server passes to another datacenter without executing it.
+    Relayed,
     AtMostOnce,
     Idempotent,
 }
@@ -75,6 +77,17 @@ impl OutgoingWrite {
     /// Returns a write that is repeated under one identity, if the servers support that.
     pub fn exactly_once() -> Self {
         Self::new(Mode::ExactlyOnce)
+    }
+
+    /// Returns a client agent's write that this server passes to another datacenter. The agent has chosen `received.since` from
+    /// that datacenter's log, and repeats the write itself.
+    pub fn relayed(received: WriteIdentity) -> Self {
+        Self {
+            nonce: received.nonce,
+            attempts: WriteAttempts::relayed(received.since, received.attempt > 0),
+            received: Some(received),
+            mode: Mode::Relayed,
+        }
     }
 
     /// Returns a write that is not repeated once it may have arrived.
@@ -104,6 +117,11 @@ impl OutgoingWrite {
             return Some(None);
         };
         Some(Some(match self.received {
+            // The agent's index is as old as its first attempt, which may have waited for a lock for minutes.
+            Some(received) if self.mode == Mode::Relayed => WriteIdentity {
+                sent_at: committed?,
+                ..received
+            },
             Some(received) => {
                 let has_executed = earlier > u32::from(received.attempt > 0);
                 WriteIdentity {

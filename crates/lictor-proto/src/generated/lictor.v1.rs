@@ -768,6 +768,10 @@ pub struct SessionRow {
     /// If true, the session expires after one TTL without a renewal, instead of Consul's two TTLs.
     #[prost(bool, tag = "50")]
     pub ttl_exact: bool,
+    /// If true, the session belongs to no node of the catalog, and only its TTL or a client ends it. `node` is then only the
+    /// name by which it is shown and authorized. Requires cluster version 2.
+    #[prost(bool, tag = "51")]
+    pub is_nodeless: bool,
 }
 /// An invalidated session that still has locks to release.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1583,6 +1587,12 @@ pub struct Members {
     /// The latest former members, oldest first.
     #[prost(message, repeated, tag = "6")]
     pub departed: ::prost::alloc::vec::Vec<ServerRow>,
+    /// The other datacenters, ordered by name. They require cluster version 2.
+    #[prost(message, repeated, tag = "7")]
+    pub datacenters: ::prost::alloc::vec::Vec<DatacenterRow>,
+    /// The addresses at which other datacenters reach the members, ordered by Raft ID. They require cluster version 2.
+    #[prost(message, repeated, tag = "8")]
+    pub wan_addresses: ::prost::alloc::vec::Vec<WanAddress>,
 }
 /// The cluster-wide autopilot configuration.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1624,6 +1634,8 @@ pub struct MembersContext {
     /// If higher than the cluster version, the new cluster version.
     #[prost(uint32, tag = "4")]
     pub cluster_version: u32,
+    #[prost(message, repeated, tag = "5")]
+    pub federation: ::prost::alloc::vec::Vec<FederationChange>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetAutopilot {
@@ -1635,14 +1647,14 @@ pub struct SetAutopilot {
     pub cas: ::core::option::Option<u64>,
 }
 /// An operator RPC to the leader.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OperatorRequest {
-    #[prost(oneof = "operator_request::Operation", tags = "1, 2, 3")]
+    #[prost(oneof = "operator_request::Operation", tags = "1, 2, 3, 4")]
     pub operation: ::core::option::Option<operator_request::Operation>,
 }
 /// Nested message and enum types in `OperatorRequest`.
 pub mod operator_request {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Operation {
         /// Requests the health of all members.
         #[prost(bool, tag = "1")]
@@ -1652,6 +1664,8 @@ pub mod operator_request {
         TransferTo(u64),
         #[prost(message, tag = "3")]
         SetAutopilot(super::SetAutopilot),
+        #[prost(message, tag = "4")]
+        Federate(super::FederationChanges),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2470,7 +2484,10 @@ pub struct DnsLookup {
     /// How long the server may have been without contact with the leader. Absent if the read must not be stale.
     #[prost(uint64, optional, tag = "9")]
     pub max_stale_ms: ::core::option::Option<u64>,
-    #[prost(oneof = "dns_lookup::Subject", tags = "1, 2, 3, 4")]
+    /// The datacenter that executes the lookup; empty for the receiver's own.
+    #[prost(string, tag = "11")]
+    pub datacenter: ::prost::alloc::string::String,
+    #[prost(oneof = "dns_lookup::Subject", tags = "1, 2, 3, 4, 10")]
     pub subject: ::core::option::Option<dns_lookup::Subject>,
 }
 /// Nested message and enum types in `DnsLookup`.
@@ -2489,6 +2506,9 @@ pub mod dns_lookup {
         /// A node, or else a service instance, with this IP address.
         #[prost(string, tag = "4")]
         Address(::prost::alloc::string::String),
+        /// The instances that match the `Service` object of a prepared query, in JSON. They are returned in full.
+        #[prost(string, tag = "10")]
+        ServiceQuery(::prost::alloc::string::String),
     }
 }
 /// The result of a DnsLookup. A server that does not know the request sends the empty message.
@@ -2519,6 +2539,10 @@ pub struct DnsLookupReply {
     /// The Unix time at which the token that authorized the lookup expires, or 0 for never.
     #[prost(uint64, tag = "9")]
     pub token_expires_ns: u64,
+    /// The datacenter of the instances, if it is not the sender's own. A server of release 0.1.0 ignores the datacenter of a
+    /// lookup, and the agent notices that by the lack of this field.
+    #[prost(string, tag = "10")]
+    pub datacenter: ::prost::alloc::string::String,
 }
 /// A node, or a service instance with its node.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2530,6 +2554,9 @@ pub struct DnsInstance {
     /// The weight of the instance's SRV record.
     #[prost(uint32, tag = "3")]
     pub weight: u32,
+    /// The checks of the instance and of its node. Set only for a service query.
+    #[prost(message, repeated, tag = "4")]
+    pub checks: ::prost::alloc::vec::Vec<CheckRow>,
 }
 /// An operation on the keyring of one server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2686,6 +2713,158 @@ pub struct NodeRows {
 pub struct SessionEndingList {
     #[prost(message, repeated, tag = "1")]
     pub endings: ::prost::alloc::vec::Vec<SessionEnding>,
+}
+/// Another datacenter, as stored in the membership.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DatacenterRow {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The ID of its cluster (16 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The index in that cluster's log as of which `servers` is known.
+    #[prost(uint64, tag = "3")]
+    pub index: u64,
+    /// Its servers, including the latest that have left.
+    #[prost(message, repeated, tag = "4")]
+    pub servers: ::prost::alloc::vec::Vec<WanServer>,
+    /// True if all servers have left and an operator has confirmed that. Another cluster may then take the name.
+    #[prost(bool, tag = "5")]
+    pub is_released: bool,
+}
+/// A server as other datacenters see it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WanServer {
+    #[prost(uint64, tag = "1")]
+    pub raft_id: u64,
+    /// The node name, without the datacenter.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The node ID as a UUID string.
+    #[prost(string, tag = "3")]
+    pub node_id: ::prost::alloc::string::String,
+    /// The address that other datacenters dial, as host:port. In a description, it is empty if the sender does not know it.
+    #[prost(string, tag = "4")]
+    pub address: ::prost::alloc::string::String,
+    /// The server RPC port, for display only.
+    #[prost(uint32, tag = "5")]
+    pub server_port: u32,
+    #[prost(bool, tag = "6")]
+    pub has_left: bool,
+}
+/// The address at which other datacenters reach a member.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WanAddress {
+    #[prost(uint64, tag = "1")]
+    pub raft_id: u64,
+    /// As host:port.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+}
+/// A server's description of its own datacenter. The receiver takes the first three fields from the handshake.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DatacenterDescription {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The Raft ID of the server that has sent the description.
+    #[prost(uint64, tag = "3")]
+    pub sender: u64,
+    /// An index in the cluster's log that `servers` reflects.
+    #[prost(uint64, tag = "4")]
+    pub index: u64,
+    /// The members of the cluster.
+    #[prost(message, repeated, tag = "5")]
+    pub servers: ::prost::alloc::vec::Vec<WanServer>,
+    /// The Raft IDs of the members with which the sender has lost contact.
+    #[prost(uint64, repeated, tag = "6")]
+    pub unreachable: ::prost::alloc::vec::Vec<u64>,
+    /// True if the sender has left, although it remains a member because it is the last voter.
+    #[prost(bool, tag = "7")]
+    pub is_leaving: bool,
+}
+/// A change of the stored datacenters.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FederationChange {
+    #[prost(oneof = "federation_change::Change", tags = "1, 2, 3")]
+    pub change: ::core::option::Option<federation_change::Change>,
+}
+/// Nested message and enum types in `FederationChange`.
+pub mod federation_change {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Change {
+        #[prost(message, tag = "1")]
+        Observed(super::DatacenterDescription),
+        #[prost(message, tag = "2")]
+        Announced(super::WanAddress),
+        #[prost(message, tag = "3")]
+        Removed(super::WanRemoval),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FederationChanges {
+    #[prost(message, repeated, tag = "1")]
+    pub changes: ::prost::alloc::vec::Vec<FederationChange>,
+}
+/// An operator's `force-leave -wan`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WanRemoval {
+    #[prost(string, tag = "1")]
+    pub datacenter: ::prost::alloc::string::String,
+    /// The node name, without the datacenter.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// True if the server is forgotten, instead of being listed as having left.
+    #[prost(bool, tag = "3")]
+    pub prune: bool,
+}
+/// The periodic request of a server to a server of another datacenter.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WanGreeting {
+    /// The digest of the last reply whose description the sender has stored; 0 if there is none.
+    #[prost(fixed64, tag = "1")]
+    pub known_digest: u64,
+    /// Present until the receiver has stored it.
+    #[prost(message, optional, tag = "2")]
+    pub description: ::core::option::Option<DatacenterDescription>,
+    /// True if the receiver delays its reply until it has stored the description.
+    #[prost(bool, tag = "3")]
+    pub awaits_record: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WanGreetingReply {
+    /// Identifies the description, without its index, and the hints. Both are omitted if the sender knows this digest.
+    #[prost(fixed64, tag = "1")]
+    pub digest: u64,
+    #[prost(message, optional, tag = "2")]
+    pub description: ::core::option::Option<DatacenterDescription>,
+    #[prost(message, repeated, tag = "3")]
+    pub hints: ::prost::alloc::vec::Vec<WanHint>,
+    #[prost(bool, tag = "4")]
+    pub has_leader: bool,
+    /// A recent committed index, for the identities of forwarded writes.
+    #[prost(uint64, optional, tag = "5")]
+    pub writes_since: ::core::option::Option<u64>,
+    /// True if the next greeting must have a description.
+    #[prost(bool, tag = "6")]
+    pub wants_description: bool,
+}
+/// Addresses of a third datacenter that the sender can reach.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WanHint {
+    #[prost(string, tag = "1")]
+    pub datacenter: ::prost::alloc::string::String,
+    /// As host:port.
+    #[prost(string, repeated, tag = "2")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The response to a client agent that is about to send a write to another datacenter.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WritesSinceReply {
+    /// A recent committed index of that datacenter; absent if the server knows none.
+    #[prost(uint64, optional, tag = "1")]
+    pub writes_since: ::core::option::Option<u64>,
 }
 /// The reason why autopilot has not promoted a learner yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

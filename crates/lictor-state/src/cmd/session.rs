@@ -18,7 +18,7 @@ use crate::{ApplyError, Effect, Table, TableRow, WatchScope};
 
 impl Apply<'_> {
     /// Creates a session with the ID, TTL and lock-delay given in the command. The session's node and checks
-    /// must be registered, and no check may be critical.
+    /// must be registered, and no check may be critical. A nodeless session must have a TTL and no checks instead.
     pub(super) fn session_create(&mut self, row: &SessionRow) -> Result<bool, ApplyError> {
         let id = SessionId::from_slice(&row.id).ok_or(ApplyError::MissingSession)?;
         if self.state.sessions.get(&id.0).is_some() {
@@ -29,6 +29,33 @@ impl Apply<'_> {
                 "session {id} was invalidated and its locks are still being released; try again"
             )));
         }
+        if !row.is_nodeless {
+            self.check_session_node(row)?;
+        } else if row.ttl_ms == 0 || bound_checks(row).next().is_some() {
+            return Err(ApplyError::Other(
+                "a session without a node must have a TTL and no checks".to_owned(),
+            ));
+        }
+        let row = Arc::new(SessionRow {
+            // Copy the ID, so that the row does not keep the whole log entry in memory.
+            id: Bytes::copy_from_slice(&row.id),
+            create_index: self.index,
+            modify_index: self.index,
+            ..row.clone()
+        });
+        self.state.sessions.add(&row);
+        self.session_changed(&row);
+        self.emit(Effect::SessionCreated {
+            id,
+            ttl_ms: row.ttl_ms,
+            ttl_exact: row.ttl_exact,
+        });
+        self.record_put(TableRow::Session(row));
+        Ok(true)
+    }
+
+    /// Checks that a new session's node and checks are registered, and that no check is critical.
+    fn check_session_node(&self, row: &SessionRow) -> Result<(), ApplyError> {
         let node = self
             .state
             .catalog
@@ -47,22 +74,7 @@ impl Apply<'_> {
                 Some(_) => {}
             }
         }
-        let row = Arc::new(SessionRow {
-            // Copy the ID, so that the row does not keep the whole log entry in memory.
-            id: Bytes::copy_from_slice(&row.id),
-            create_index: self.index,
-            modify_index: self.index,
-            ..row.clone()
-        });
-        self.state.sessions.add(&row);
-        self.session_changed(&row);
-        self.emit(Effect::SessionCreated {
-            id,
-            ttl_ms: row.ttl_ms,
-            ttl_exact: row.ttl_exact,
-        });
-        self.record_put(TableRow::Session(row));
-        Ok(true)
+        Ok(())
     }
 
     /// Destroys a session, if it exists. Returns `false` if some of its locks remain to be released.
@@ -108,10 +120,12 @@ impl Apply<'_> {
         }
     }
 
-    /// Invalidates all sessions of a node.
+    /// Invalidates all sessions of a node. A nodeless session that happens to be shown under its name stays.
     pub(super) fn invalidate_node_sessions(&mut self, node: &str, reason: SessionEndReason) {
         for id in self.state.sessions.ids_by_node(node) {
-            self.invalidate_session(id, cause(reason));
+            if self.state.sessions.get(&id.0).is_some_and(|row| !row.is_nodeless) {
+                self.invalidate_session(id, cause(reason));
+            }
         }
     }
 

@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::retry_join::RetryJoinAddresses;
 use super::storage_backend::Backend;
-use super::{peer_security, raft_kv_demo};
+use super::{federation, peer_security, raft_kv_demo};
 
 /// Maximum number of concurrent blocking queries.
 const BLOCKING_QUERIES_MAX: usize = 250_000;
@@ -212,8 +212,13 @@ fn connect(config: &RuntimeConfig, dir: &DataDir, node: &Node) -> anyhow::Result
             )
         })?);
     }
+    let wan_listener = federation::bind(config)?;
     let peers_config = peers_config(config, dir, node)?;
     let peers = node.connect(|handler| Peers::new(peers_config, handler));
+    federation::start(config, node, wan_listener.is_some());
+    if let Some(listener) = wan_listener {
+        peers.serve_wan(listener);
+    }
     for listener in listeners {
         peers.serve(listener);
     }

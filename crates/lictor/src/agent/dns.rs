@@ -71,6 +71,7 @@ pub(super) fn settings(config: &DnsConfig) -> Settings {
         use_cache: config.use_cache,
         cache_max_age: config.cache_max_age,
         only_passing: config.only_passing,
+        translate_wan_addrs: config.translate_wan_addrs,
         node_ttl: config.node_ttl,
         service_ttl: config.service_ttl.clone(),
         udp_answer_limit: config.udp_answer_limit,

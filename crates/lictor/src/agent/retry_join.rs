@@ -21,8 +21,15 @@ pub(super) struct RetryJoinAddresses(Arc<JoinResolver>);
 
 impl RetryJoinAddresses {
     pub(super) fn new(config: &RuntimeConfig) -> Self {
-        let port = config.ports.serf_lan.unwrap_or(JOIN_PORT);
-        Self(Arc::new(JoinResolver::new(&config.retry_join.addresses, port)))
+        Self::with_port(
+            &config.retry_join.addresses,
+            config.ports.serf_lan.unwrap_or(JOIN_PORT),
+        )
+    }
+
+    /// Resolves any list of such entries. Those without a port get `default_port`.
+    pub(super) fn with_port(entries: &[String], default_port: u16) -> Self {
+        Self(Arc::new(JoinResolver::new(entries, default_port)))
     }
 
     /// Returns the addresses that are found within [`STARTUP_WAIT`].

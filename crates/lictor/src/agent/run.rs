@@ -411,10 +411,19 @@ fn audit(config: &RuntimeConfig) -> anyhow::Result<Option<Audit>> {
 
 /// Returns the options of the HTTP API for this configuration.
 pub(super) fn http_options(config: &RuntimeConfig, monitors: &Monitors) -> lictor_http::Options {
-    let monitors = monitors.clone();
+    let (monitors, mut response_headers) = (monitors.clone(), config.response_headers.clone());
+    if config.dns.translate_wan_addrs {
+        response_headers.extend(
+            "true"
+                .parse()
+                .ok()
+                .map(|value| (lictor_http::X_TRANSLATE_ADDRESSES, value)),
+        );
+    }
     lictor_http::Options {
+        translate_wan_addrs: config.dns.translate_wan_addrs,
         indent_json: config.dev,
-        response_headers: Arc::new(config.response_headers.clone()),
+        response_headers: Arc::new(response_headers),
         blocked_prefixes: config.block_endpoints.clone(),
         allow_write_from: config.allow_write_http_from.clone(),
         request_limits: request_limits(config.limits.request_limits),

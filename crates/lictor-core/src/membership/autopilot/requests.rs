@@ -4,10 +4,13 @@
 use std::time::Duration;
 
 use lictor_proto::RaftId;
-use lictor_proto::v1::{Join, MembersContext, Removal, RemovalKind, ServerRow, SetAutopilot};
+use lictor_proto::v1::{
+    FederationChange, Join, MembersContext, Removal, RemovalKind, ServerRow, SetAutopilot,
+};
 use lictor_raft::{DiskStatus, MemberChange, PeerProgress, ProposalId};
 
 use super::{AutopilotPlan, Change, Run, deregister_command, updated_member};
+use crate::federation::FEDERATION_CLUSTER_VERSION;
 use crate::membership::ALIVE_WITHIN;
 use crate::membership::cluster_membership::shared_identity;
 use crate::membership::survey::check_quorum;
@@ -34,6 +37,8 @@ pub enum MemberRequest {
     Remove(Removal),
     /// Stores the autopilot settings. They are replicated in a membership change, of which Raft admits one at a time.
     Configure(SetAutopilot),
+    /// Changes the table of other datacenters, which is replicated in the same way.
+    Federate(Vec<FederationChange>),
 }
 
 /// The requests that wait for an autopilot run, oldest first.
@@ -196,6 +201,16 @@ fn immediate_result(
             }
         }
         MemberRequest::Configure(_) => None,
+        MemberRequest::Federate(_) if membership.cluster_version() < FEDERATION_CLUSTER_VERSION => {
+            refuse("the cluster version does not support federation yet")
+        }
+        // Several servers usually observe the same change.
+        MemberRequest::Federate(changes) => {
+            let has_effect = changes
+                .iter()
+                .any(|change| membership.federation().is_changed_by(change));
+            (!has_effect).then_some(Ok(()))
+        }
     }
 }
 
@@ -205,20 +220,24 @@ fn bars_rejoin(kind: RemovalKind) -> bool {
 
 impl Pending {
     fn decide(&mut self, run: &Run<'_>) -> Decision {
+        let replicate = |context| {
+            let change = run.change_context(context);
+            change.map_or(Decision::Finish(Err(ProposeError::NoLeader)), Decision::Change)
+        };
         match (immediate_result(&self.request, run.membership), &self.request) {
             (Some(result), _) => Decision::Finish(result),
             (None, MemberRequest::Join(join)) => decide_join(join.server.clone().unwrap_or_default(), run),
             (None, MemberRequest::Remove(removal)) => {
                 self.decide_removal(RaftId(removal.raft_id), removal.kind(), run)
             }
-            (None, MemberRequest::Configure(set)) => {
-                let context = MembersContext {
-                    autopilot: Some(set.clone()),
-                    ..MembersContext::default()
-                };
-                let change = run.change_context(context);
-                change.map_or(Decision::Finish(Err(ProposeError::NoLeader)), Decision::Change)
-            }
+            (None, MemberRequest::Configure(set)) => replicate(MembersContext {
+                autopilot: Some(set.clone()),
+                ..MembersContext::default()
+            }),
+            (None, MemberRequest::Federate(changes)) => replicate(MembersContext {
+                federation: changes.clone(),
+                ..MembersContext::default()
+            }),
         }
     }
 

@@ -39,7 +39,6 @@ pub(crate) async fn authorize(mut ctx: RequestContext) -> Result<Reply, ApiError
         let text = format!("Refusing to process more than {CHECKS_MAX} authorizations at once");
         return Err(ApiError::bad_request(text));
     }
-    ctx.check_datacenter()?;
     let mut responses = Vec::with_capacity(checks.len());
     for mut check in checks {
         let text =
@@ -73,7 +72,6 @@ pub(crate) async fn authorize(mut ctx: RequestContext) -> Result<Reply, ApiError
 pub(crate) async fn replication(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     ctx.read_options()?;
-    ctx.check_datacenter()?;
     ctx.authorize(Resource::Acl, Access::Read)?;
     Ok(Reply::json(&json!({
         "Enabled": false,

@@ -131,7 +131,6 @@ fn access(text: &str, kind: Kind) -> Result<Level, ApiError> {
 pub(crate) async fn explain(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let options = ctx.read_options()?;
-    ctx.check_datacenter()?;
     let query = ctx.query();
     let accessor = query.non_empty("accessor");
     if accessor.is_some() {

@@ -57,7 +57,6 @@ pub(crate) async fn login(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let meta = object.string_map("Meta").map_err(bad_body)?.unwrap_or_default();
     object.finish().map_err(bad_body)?;
     check_meta(&meta)?;
-    ctx.check_datacenter()?;
     let method = Authenticator::find(&ctx.api.node.view(), &name)?;
     let identity = method.identify(&token).await?;
     issue_token(&ctx, &method, &identity, "token created via login", &meta).await
@@ -74,7 +73,6 @@ pub(crate) async fn oidc_auth_url(mut ctx: RequestContext) -> Result<Reply, ApiE
     let meta = object.string_map("Meta").map_err(bad_body)?.unwrap_or_default();
     object.finish().map_err(bad_body)?;
     check_meta(&meta)?;
-    ctx.check_datacenter()?;
     let method = Authenticator::find(&ctx.api.node.view(), &name)?;
     let url = method.oidc_auth_url(redirect, &client_nonce, meta).await?;
     Ok(Reply::json(&json!({ "AuthURL": url })))
@@ -91,7 +89,6 @@ pub(crate) async fn oidc_callback(mut ctx: RequestContext) -> Result<Reply, ApiE
     let code = object.string("Code").map_err(bad_body)?;
     let client_nonce = object.string("ClientNonce").map_err(bad_body)?;
     object.finish().map_err(bad_body)?;
-    ctx.check_datacenter()?;
     let method = Authenticator::find(&ctx.api.node.view(), &name)?;
     let (identity, meta) = method.oidc_callback(&state, &code, &client_nonce).await?;
     issue_token(&ctx, &method, &identity, "token created via OIDC login", &meta).await
@@ -128,7 +125,6 @@ async fn issue_token(
 /// Handles `POST /v1/acl/logout`: deletes the request's token.
 pub(crate) async fn logout(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
-    ctx.check_datacenter()?;
     let token = {
         let state = ctx.api.node.view();
         state

@@ -46,7 +46,6 @@ fn to_response(template: Template) -> TemplatedPolicy {
 
 fn authorize_read(ctx: &RequestContext) -> Result<(), ApiError> {
     check_enabled(ctx)?;
-    ctx.check_datacenter()?;
     ctx.authorize(Resource::Acl, Access::Read)
 }
 

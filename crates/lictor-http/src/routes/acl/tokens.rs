@@ -178,8 +178,6 @@ pub(crate) async fn tokens(ctx: RequestContext) -> Result<Reply, ApiError> {
 pub(crate) async fn token_self(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let options = ctx.read_options()?;
-    ctx.check_datacenter()
-        .map_err(ApiError::with_failed_read_headers)?;
     let find = |state: &State| {
         let token = state.acl_token_by_secret(ctx.authz().secret());
         let token = token.filter(|token| !is_expired(token))?;
@@ -536,7 +534,6 @@ pub(crate) async fn bootstrap(mut ctx: RequestContext) -> Result<Reply, ApiError
         let mut object = body(&mut ctx, "Bootstrap").await?;
         secret = object.string("BootstrapSecret").map_err(bad_body)?;
     }
-    ctx.check_datacenter()?;
     let secret = match parse_client_id(&secret, "SecretID")? {
         Some(_) => secret,
         None => lictor_node::RequestWrite::generate_id("secret").to_string(),

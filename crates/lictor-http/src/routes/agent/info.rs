@@ -115,7 +115,7 @@ fn consul_stats(ctx: &RequestContext, status: &Status) -> Value {
     json!({
         "acl": acl,
         "bootstrap": (status.peers.len() <= 1).to_string(),
-        "known_datacenters": "1",
+        "known_datacenters": (1 + node.datacenters().len()).to_string(),
         "leader": status.is_leader.to_string(),
         "leader_addr": status.leader,
         "server": "true",

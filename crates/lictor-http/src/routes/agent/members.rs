@@ -2,8 +2,9 @@
 
 use hyper::header::{HeaderName, HeaderValue};
 use lictor_filter::{Field, FieldType, Filter, Row, Validate, Value};
-use lictor_proto::RaftId;
+use lictor_node::WanMember;
 use lictor_proto::v1::{CheckRow, NodeRow, ServerRow};
+use lictor_proto::{HostPort, RaftId};
 use std::sync::Arc;
 
 use crate::request::acl::{Permit, Resource};
@@ -78,6 +79,10 @@ pub(crate) async fn members(ctx: RequestContext) -> Result<Reply, ApiError> {
     )?;
     let is_readable = |member: &Member| ctx.authz().can_read(Resource::Node(&member.name));
     let mut members = if query.non_empty("wan").is_some() {
+        // As in Consul, a client agent has no WAN members.
+        if ctx.caller.is_agent() || ctx.api.node.is_client() {
+            return Ok(Reply::json(&()));
+        }
         wan_members(&ctx)
     } else {
         all_members(&ctx)
@@ -174,14 +179,44 @@ pub(super) fn lan_stats(ctx: &RequestContext) -> serde_json::Value {
     })
 }
 
-/// Returns the servers of this datacenter, named `<node>.<datacenter>`, as Consul does without federation.
+/// Returns the servers of all datacenters, named `<node>.<datacenter>` and with their WAN addresses.
 fn wan_members(ctx: &RequestContext) -> Vec<Member> {
-    let mut servers = all_members(ctx);
+    let (node, membership) = (&ctx.api.node, ctx.api.node.membership());
+    let mut servers = members_with(ctx, &[]);
     servers.retain(|member| !member.is_client());
     for server in &mut servers {
-        server.name = format!("{}.{}", server.name, ctx.api.node.identity().datacenter);
+        let announced = || {
+            membership
+                .federation()
+                .wan_address(RaftId(membership.by_name(&server.name)?.raft_id))
+        };
+        let own = node.wan_address().filter(|_| server.name == node.identity().node);
+        if let Some(address) = own.or_else(announced) {
+            server.set_address(address);
+        }
+        server.name = format!("{}.{}", server.name, node.identity().datacenter);
     }
+    servers.extend(node.wan_members().iter().map(|other| foreign_member(ctx, other)));
     servers
+}
+
+/// Builds the member entry for a server of another datacenter.
+fn foreign_member(ctx: &RequestContext, other: &WanMember) -> Member {
+    let mut member = this_member(ctx);
+    for tag in ["acls", "bootstrap"] {
+        member.tags.remove(tag);
+    }
+    member.name = format!("{}.{}", other.server.name, other.datacenter);
+    member.set_address(&other.server.address);
+    member.set_tag("dc", &other.datacenter);
+    member.set_tag("id", &other.server.node_id);
+    member.set_tag("port", other.server.server_port.to_string());
+    member.status = match (other.server.has_left, other.is_alive) {
+        (true, _) => LEFT,
+        (false, true) => ALIVE,
+        (false, false) => FAILED,
+    };
+    member
 }
 
 /// Builds the member entry for a client agent.
@@ -203,6 +238,12 @@ fn client_member(ctx: &RequestContext, node: &NodeRow, status: u8) -> Member {
 }
 
 impl Member {
+    fn set_address(&mut self, address: &str) {
+        if let Ok(HostPort { host, port }) = address.parse() {
+            (self.addr, self.port) = (host, port);
+        }
+    }
+
     fn is_client(&self) -> bool {
         self.tags.get("role").is_some_and(|role| role == CLIENT_ROLE)
     }
@@ -228,6 +269,8 @@ fn is_failed(ctx: &RequestContext, node: &str) -> bool {
 
 /// Consul's default Serf LAN port.
 const SERF_LAN_PORT: u16 = 8301;
+/// Consul's default Serf WAN port.
+const SERF_WAN_PORT: u16 = 8302;
 /// Serf's member status codes.
 const ALIVE: u8 = 1;
 const LEFT: u8 = 3;
@@ -322,12 +365,7 @@ pub(crate) async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
     let permit = authorize_agent_write(&ctx)?;
     let address = ctx.param_text();
     if ctx.query().non_empty("wan").is_some() {
-        return Err(ApiError::internal(if ctx.api.node.is_client() {
-            "Must be a server to join a WAN cluster"
-        } else {
-            "WAN federation is not supported: Lictor does not forward requests to other datacenters; send them to \
-             an agent of that datacenter instead"
-        }));
+        return join_wan(&ctx, &permit, &address).await;
     }
     let node = &ctx.api.node;
     let port = Some(ctx.api.agent.serf_lan_port()).filter(|port| *port != 0);
@@ -343,6 +381,53 @@ pub(crate) async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
     // Joining itself succeeds, even if this agent does not listen on the port.
     if contact != with_port(&node.identity().address, port) {
         joined?;
+    }
+    Ok(Reply::empty_json())
+}
+
+/// Federates with the datacenter of the server at `address`.
+async fn join_wan(ctx: &RequestContext, permit: &Permit, address: &str) -> Result<Reply, ApiError> {
+    let node = &ctx.api.node;
+    if node.is_client() {
+        return Err(ApiError::internal("Must be a server to join WAN cluster"));
+    }
+    if node.wan_address().is_none() {
+        return Err(ApiError::internal(
+            lictor_node::FederationRefused::Disabled.to_string(),
+        ));
+    }
+    let joined = node.join_wan(permit, &with_port(address, SERF_WAN_PORT)).await?;
+    joined.map_err(|cause| join_error(address, cause))?;
+    Ok(Reply::empty_json())
+}
+
+/// Removes a failed server of another datacenter, here and in all datacenters that can be reached.
+async fn force_leave_wan(
+    ctx: &RequestContext,
+    permit: &Permit,
+    member: &WanMember,
+) -> Result<Reply, ApiError> {
+    if member.is_alive {
+        return Ok(Reply::empty_json());
+    }
+    let prune = ctx.query().has("prune");
+    ctx.api.node.force_leave_wan(permit, member, prune).await??;
+    let name = format!("{}.{}", member.server.name, member.datacenter);
+    let encoded = percent_encoding::utf8_percent_encode(&name, percent_encoding::NON_ALPHANUMERIC);
+    let target = format!(
+        "{}{encoded}?wan=1{}",
+        ctx.route.path,
+        if prune { "&prune=1" } else { "" }
+    );
+    for (datacenter, response) in ctx.send_to_other_datacenters(&target, bytes::Bytes::new()).await {
+        if let (Err(error), false) = (response, *datacenter == member.datacenter) {
+            tracing::warn!(
+                server = name,
+                datacenter = &*datacenter,
+                error,
+                "failed to pass force-leave on to another datacenter; run it there too"
+            );
+        }
     }
     Ok(Reply::empty_json())
 }
@@ -365,13 +450,25 @@ fn join_error(address: &str, cause: impl std::fmt::Display) -> ApiError {
 }
 
 /// Handles `PUT /v1/agent/force-leave/:node`: removes a failed server or client agent. A live member stays,
-/// because in Consul it would rejoin immediately. Removal is complete, so `?prune` has no effect. A
+/// because in Consul it would rejoin immediately. Within this datacenter, removal is complete, so `?prune` has no effect. A
 /// server that has already left no longer rejoins by itself.
 pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let permit = ctx.permit(Resource::Operator)?;
     let name = ctx.param_text();
     let is_target = |node: &NodeRow| node.node.eq_ignore_ascii_case(&name);
+    let is_named = |member: &WanMember| {
+        name.eq_ignore_ascii_case(&format!("{}.{}", member.server.name, member.datacenter))
+    };
+    // As in Consul, the name of a WAN member needs no `?wan`, unless a member of this datacenter has it too.
+    let is_wan =
+        ctx.query().has("wan") || ctx.caller.foreign().is_some() || ctx.api.node.view().node(&name).is_none();
+    match ctx.api.node.wan_members().into_iter().find(is_named) {
+        Some(member) if is_wan => return force_leave_wan(&ctx, &permit, &member).await,
+        // Another datacenter has no say about the members of this one.
+        _ if ctx.caller.foreign().is_some() => return Ok(Reply::empty_json()),
+        _ => {}
+    }
     if is_target(&ctx.api.agent.own_node()) {
         return Ok(Reply::empty_json());
     }

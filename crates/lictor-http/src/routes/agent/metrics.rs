@@ -66,6 +66,7 @@ impl Source for ApiState {
         self.metrics.export(encoder);
         self.connections.export(encoder);
         self.response_cache.export(encoder);
+        self.datacenters.export(&self.node, encoder);
         for encode in &*self.metric_sources.lock() {
             encode(encoder);
         }

@@ -21,8 +21,6 @@ use crate::wire::json;
 /// lock is its holder. `?prefix` selects the locks whose names start with it.
 pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    ctx.check_datacenter()
-        .map_err(ApiError::with_failed_read_headers)?;
     let view = FnView {
         index: |state: &State| state.scope_index(WatchScope::FairLocks).0,
         render: |state: &Arc<State>| {

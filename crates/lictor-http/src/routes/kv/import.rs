@@ -45,7 +45,6 @@ struct ImportEntry {
 
 /// Handles `PUT /v1/kv/PREFIX?import`. The prefix is prepended to every key.
 pub(super) async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
-    ctx.check_datacenter()?;
     let Some(body) = ctx.take_body() else {
         return Err(ApiError::bad_request("Missing body\n"));
     };
@@ -85,7 +84,7 @@ struct Import<'a> {
 
 impl Import<'_> {
     async fn write_all(&mut self, mut chunks: mpsc::Receiver<Bytes>) -> Result<(), ApiError> {
-        let value_max_bytes = self.ctx.api.limits.kv_value_max_bytes;
+        let value_max_bytes = self.ctx.size_limits().value_bytes;
         let malformed = |error: JsonSplitError| ApiError::bad_request(format!("{error}\n"));
         let mut objects = JsonArraySplitter::new(value_max_bytes.div_ceil(3) * 4 + OBJECT_SLACK_BYTES);
         while let Some(chunk) = chunks.recv().await {
@@ -112,7 +111,7 @@ impl Import<'_> {
         let value = imported.value.unwrap_or_default();
         let value = go_compat::decode_base64(&value, |text| STANDARD.decode(text));
         let value = value.map_err(|error| bad(with_key(&error.to_string())))?;
-        let limit_bytes = self.ctx.api.limits.kv_value_max_bytes;
+        let limit_bytes = self.ctx.size_limits().value_bytes;
         if value.len() > limit_bytes {
             let cause = format!(
                 "value of {} bytes exceeds kv_max_value_size ({limit_bytes} bytes)",

@@ -17,7 +17,6 @@ use crate::wire::json;
 pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     let request = RemainingTimeRequest::read(&ctx)?;
-    ctx.check_datacenter()?;
     let request = request.readable(&ctx);
     let remaining = ctx.api.node.remaining_ttls(request.to_message()).await?;
     Ok(Reply::json_bytes(request.encode_response(&remaining)))

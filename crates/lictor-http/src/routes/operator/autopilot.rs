@@ -23,7 +23,6 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Handles `GET` and `PUT /v1/operator/autopilot/configuration`.
 pub(crate) async fn configuration(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    ctx.check_datacenter()?;
     if ctx.verb == Verb::Put {
         return set(ctx).await;
     }
@@ -192,7 +191,6 @@ pub(crate) async fn add_metrics(encoder: &mut MetricsEncoder, api: &ApiState) {
 /// Handles `GET /v1/operator/autopilot/health`. Responds with 429 if any server is unhealthy.
 pub(crate) async fn health(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
-    ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
     let servers = ClusterView::fetch(&ctx).await?;
     let summary = HealthSummary::from_servers(&servers);
@@ -230,7 +228,6 @@ pub(crate) async fn health(ctx: RequestContext) -> Result<Reply, ApiError> {
 /// Handles `GET /v1/operator/autopilot/state`.
 pub(crate) async fn state(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
-    ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
     let servers = ClusterView::fetch(&ctx).await?;
     let summary = HealthSummary::from_servers(&servers);

@@ -20,7 +20,6 @@ struct Report {
 
 /// Both methods require `acl:write`, as a snapshot does, so that the agent's token needs nothing else.
 pub(crate) async fn backup(mut ctx: RequestContext) -> Result<Reply, ApiError> {
-    ctx.check_datacenter()?;
     if ctx.verb == Verb::Get {
         let consistency = ctx.read_options()?.consistency;
         ctx.authorize(Resource::Acl, Access::Write)?;

@@ -1,16 +1,18 @@
 //! Handlers for `/v1/operator/keyring`, which manage the cluster keys through Consul's gossip keyring API.
 //!
 //! Lictor has a single keyring. The API reports it twice: as the LAN keyring, counting servers and client
-//! agents, and as the WAN keyring, counting only servers.
+//! agents, and as the WAN keyring, counting only servers. All datacenters of a federation need the same keys, so each
+//! request is also sent to the others, which authorize it themselves.
 
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
 use lictor_node::{KeyringChange, KeyringResponse};
 use lictor_proto::go_compat;
 use lictor_proto::go_json;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::request::acl::{Access, Resource};
@@ -23,13 +25,13 @@ const BODY_MAX_BYTES: usize = 64 * 1024;
 const RELAY_FACTOR_MAX: i64 = 5;
 
 /// One keyring in the list response, with fields in Consul's order.
-#[derive(Debug, PartialEq, Eq, Serialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct KeyringSummary<'a> {
+struct KeyringSummary {
     #[serde(rename = "WAN")]
     wan: bool,
-    datacenter: &'a str,
-    segment: &'static str,
+    datacenter: String,
+    segment: String,
     keys: BTreeMap<String, u64>,
     primary_keys: BTreeMap<String, u64>,
     num_nodes: u64,
@@ -47,8 +49,16 @@ pub(crate) async fn keyring(mut ctx: RequestContext) -> Result<Reply, ApiError> 
     if ctx.verb == Verb::Get {
         let responses = ctx.api.node.cluster_keys().await;
         check(&responses, &datacenter)?;
-        let keyrings = [true, false].map(|wan| summarize(&responses, &datacenter, wan));
-        return Ok(Reply::json(&keyrings[usize::from(local_only)..]));
+        let mut keyrings = Vec::from([true, false].map(|wan| summarize(&responses, &datacenter, wan)));
+        if local_only {
+            return Ok(Reply::json(&keyrings[1..]));
+        }
+        for body in send_to_other_datacenters(&ctx, Bytes::new()).await? {
+            let others =
+                serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string()))?;
+            merge(&mut keyrings, others);
+        }
+        return Ok(Reply::json(&keyrings));
     }
     let permit = ctx.permit(Resource::Keyring)?;
     if local_only {
@@ -71,8 +81,62 @@ pub(crate) async fn keyring(mut ctx: RequestContext) -> Result<Reply, ApiError> 
         _ => KeyringChange::Remove(key),
     };
     let responses = ctx.api.node.change_cluster_keys(&permit, change).await?;
-    check(&responses, &datacenter)?;
-    Ok(Reply::empty_json())
+    let local = check(&responses, &datacenter);
+    // The change is not atomic. If only some servers have missed it, the other datacenters need it as much as the rest do.
+    if responses
+        .first()
+        .is_some_and(|own| matches!(own.result, Some(Ok(_))))
+    {
+        let others = send_to_other_datacenters(&ctx, body).await;
+        return local.and(others).map(|_| Reply::empty_json());
+    }
+    local.map(|()| Reply::empty_json())
+}
+
+/// Sends the request to the other datacenters, and returns the bodies of their responses.
+///
+/// # Errors
+///
+/// Returns 500 with the error of each datacenter that has failed.
+async fn send_to_other_datacenters(ctx: &RequestContext, body: Bytes) -> Result<Vec<Bytes>, ApiError> {
+    let node = &ctx.api.node;
+    if node.is_federated() && ctx.caller.foreign().is_none() && !node.authenticates_servers() {
+        return Err(ApiError::internal(
+            "WAN error: cluster keys are sent only over connections that a key secures; set encrypt_verify_outgoing = true",
+        ));
+    }
+    let (mut bodies, mut errors) = (Vec::new(), Vec::new());
+    for (datacenter, response) in ctx.send_to_other_datacenters(ctx.route.path, body).await {
+        match response {
+            Ok(body) => bodies.push(body),
+            Err(error) => errors.push(format!("{datacenter} (LAN) error: {error}")),
+        }
+    }
+    if errors.is_empty() {
+        Ok(bodies)
+    } else {
+        Err(multi_error(&errors))
+    }
+}
+
+/// Adds the keyrings of another datacenter. The first of `keyrings` is the WAN keyring, which counts the servers of all.
+fn merge(keyrings: &mut Vec<KeyringSummary>, others: Vec<KeyringSummary>) {
+    for other in others {
+        let Some(wan) = keyrings.first_mut().filter(|_| other.wan) else {
+            keyrings.push(other);
+            continue;
+        };
+        wan.num_nodes = wan.num_nodes.saturating_add(other.num_nodes);
+        for (sums, counts) in [
+            (&mut wan.keys, other.keys),
+            (&mut wan.primary_keys, other.primary_keys),
+        ] {
+            for (key, count) in counts {
+                let sum = sums.entry(key).or_default();
+                *sum = sum.saturating_add(count);
+            }
+        }
+    }
 }
 
 fn check_relay_factor(ctx: &RequestContext) -> Result<(), ApiError> {
@@ -182,7 +246,8 @@ fn check(responses: &[KeyringResponse], datacenter: &str) -> Result<(), ApiError
 
 /// Combines several errors into one, in the format of Go's `multierror` package.
 fn multi_error(lines: &[String]) -> ApiError {
-    let mut text = format!("{} errors occurred:\n", lines.len());
+    let noun = if lines.len() == 1 { "error" } else { "errors" };
+    let mut text = format!("{} {noun} occurred:\n", lines.len());
     for line in lines {
         text.push_str("\t* ");
         text.push_str(line);
@@ -194,11 +259,11 @@ fn multi_error(lines: &[String]) -> ApiError {
 
 /// Aggregates the servers' lists of installed keys into the LAN or WAN entry of the
 /// `GET /v1/operator/keyring` response.
-fn summarize<'a>(responses: &[KeyringResponse], datacenter: &'a str, wan: bool) -> KeyringSummary<'a> {
+fn summarize(responses: &[KeyringResponse], datacenter: &str, wan: bool) -> KeyringSummary {
     let mut keyring = KeyringSummary {
         wan,
-        datacenter,
-        segment: "",
+        datacenter: datacenter.to_owned(),
+        segment: String::new(),
         keys: BTreeMap::new(),
         primary_keys: BTreeMap::new(),
         num_nodes: 0,

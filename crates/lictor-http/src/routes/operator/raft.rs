@@ -16,7 +16,6 @@ use crate::response::reply::Reply;
 /// that is this server's own view.
 pub(crate) async fn configuration(ctx: RequestContext) -> Result<Reply, ApiError> {
     let is_stale = ctx.read_options()?.consistency == lictor_node::Consistency::Stale;
-    ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
     let servers = if is_stale && ctx.api.node.leader().is_none() {
         ClusterView {
@@ -60,7 +59,6 @@ fn server_json(server: &ServerView<'_>) -> Value {
 
 /// Handles `DELETE /v1/operator/raft/peer`.
 pub(crate) async fn remove_peer(ctx: RequestContext) -> Result<Reply, ApiError> {
-    ctx.check_datacenter()?;
     let permit = ctx.permit(Resource::Operator)?;
     let query = ctx.query();
     let (param, value) = match (query.non_empty("id"), query.non_empty("address")) {

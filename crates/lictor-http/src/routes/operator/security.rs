@@ -21,7 +21,6 @@ const DEFAULT_TOKEN_PROBES: [(Kind, Level); 5] = [
 
 pub(crate) async fn security(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
-    ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
     let mut members = ctx.api.node.member_settings().await;
     // `operator:read` already reveals the servers, in the Raft configuration.

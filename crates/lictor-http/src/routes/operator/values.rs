@@ -10,7 +10,6 @@ use crate::response::reply::Reply;
 
 pub(crate) async fn values(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
-    ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
     let servers = ctx.api.node.value_health().await.into_iter().map(
         |(node, health)| json!({"Node": node, "Values": health.map(|health| health_json(&ctx, &health))}),

@@ -10,7 +10,6 @@ use crate::response::reply::Reply;
 
 pub(crate) async fn version(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
-    ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
     let membership = ctx.api.node.membership();
     let servers = membership.servers().map(|server| {

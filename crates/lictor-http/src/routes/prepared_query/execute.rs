@@ -3,9 +3,10 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use lictor_node::Consistency;
 use lictor_proto::go_compat;
-use lictor_proto::v1::PreparedQueryRow;
-use lictor_query::{Definition, Dns, Instance, ResolveError};
+use lictor_proto::v1::{DnsLookup, NodeRow, PreparedQueryRow, ServiceRow};
+use lictor_query::{Definition, Dns, FailoverResult, Instance, ResolveError, node_for_wan, service_for_wan};
 use serde::Serialize;
 
 use super::definition::{PreparedQueryResponse, hide_token};
@@ -56,13 +57,21 @@ pub(super) async fn execute(ctx: RequestContext, name: &str) -> Result<Reply, Ap
         let invalid = || ApiError::internal(message);
         service.connect |= go_compat::parse_bool(&text).ok_or_else(invalid)?;
     }
-    let view = ctx.api.node.view();
+    let view = Arc::clone(&ctx.api.node.view());
     let reader = match &*definition.token {
         "" => ctx.authz().clone(),
         token => ctx.authz().with_token(token),
     };
     reader.check_token()?;
     let mut found = lictor_query::execute(&view, &service, &|kind, name| reader.can_read_named(kind, name));
+    let own = &ctx.api.node.identity().datacenter;
+    let failover = if found.is_empty() {
+        Box::pin(fail_over(&ctx, &service, &definition.token)).await?
+    } else {
+        FailoverResult::default()
+    };
+    let datacenter = failover.datacenter.as_deref().unwrap_or(own);
+    found.extend(failover.instances());
     let near = near.unwrap_or(Cow::Borrowed(&service.near));
     lictor_query::put_near_first(
         &mut found,
@@ -72,13 +81,26 @@ pub(super) async fn execute(ctx: RequestContext, name: &str) -> Result<Reply, Ap
         found.truncate(limit);
     }
     tracing::trace!(query = row.name, count = found.len(), "executed prepared query");
+    let is_translated = ctx.translates_addresses_of(datacenter);
+    let rows: Vec<_> = (found.iter())
+        .map(|instance| {
+            (
+                node_for_wan(instance.node, is_translated),
+                service_for_wan(instance.service, is_translated),
+            )
+        })
+        .collect();
+    let nodes = found
+        .iter()
+        .zip(&rows)
+        .map(|(instance, (node, service))| service_health(node, service, instance));
     let response = ExecuteResponse {
         service: &service.service,
-        nodes: found.iter().map(service_health).collect(),
+        nodes: nodes.collect(),
         dns: &definition.dns,
-        datacenter: &ctx.api.node.identity().datacenter,
+        datacenter,
         peer_name: "",
-        failovers: 0,
+        failovers: failover.attempts,
         read: query_meta,
     };
     Ok(with_cache_headers(
@@ -86,6 +108,26 @@ pub(super) async fn execute(ctx: RequestContext, name: &str) -> Result<Reply, Ap
         &reader,
         Reply::json(&response).with_meta(meta),
     ))
+}
+
+/// Executes a query in its failover datacenters. `secret` is the query's own token. If it is empty, the caller's applies.
+async fn fail_over(
+    ctx: &RequestContext,
+    query: &lictor_query::Service,
+    secret: &str,
+) -> Result<FailoverResult, ApiError> {
+    let secret = Some(secret)
+        .filter(|secret| !secret.is_empty())
+        .unwrap_or(ctx.secret_for_servers());
+    let lookup = DnsLookup {
+        token: (ctx.api.token_for_other_datacenters(Some(secret.to_owned()))).unwrap_or_default(),
+        max_stale_ms: (ctx.read_options()?.consistency == Consistency::Stale).then_some(u64::MAX),
+        ..DnsLookup::default()
+    };
+    let others = ctx.api.node.datacenters();
+    let names: Vec<_> = others.iter().map(|other| &**other.name()).collect();
+    let ask = |at: usize, lookup| Arc::clone(&others[at]).lookup(lookup);
+    Ok(lictor_query::fail_over(query, lookup, &names, ask).await)
 }
 
 /// Handles `GET /v1/query/:id-or-name/explain`.
@@ -115,8 +157,6 @@ async fn resolve(
     name: &str,
 ) -> Result<(QueryMeta, QueryHeaders, Arc<PreparedQueryRow>, Definition), ApiError> {
     let options = ctx.read_options()?;
-    ctx.check_datacenter()
-        .map_err(ApiError::with_failed_read_headers)?;
     let meta = ctx.read_barrier(options.consistency).await?;
     let view = ctx.api.node.view();
     let (row, definition) = lictor_query::resolve(&view, name).map_err(|error| match error {
@@ -129,10 +169,14 @@ async fn resolve(
     Ok((query_meta, meta, Arc::clone(row), definition))
 }
 
-fn service_health<'a>(instance: &Instance<'a>) -> wire::catalog_json::ServiceHealth<'a> {
+fn service_health<'a>(
+    node: &'a NodeRow,
+    service: &'a ServiceRow,
+    instance: &Instance<'a>,
+) -> wire::catalog_json::ServiceHealth<'a> {
     wire::catalog_json::ServiceHealth {
-        node: wire::catalog_json::Node::from_row(instance.node),
-        service: wire::catalog_json::Service::for_list(instance.service),
+        node: wire::catalog_json::Node::from_row(node),
+        service: wire::catalog_json::Service::for_list(service),
         checks: (instance.checks.iter())
             .map(|check| wire::catalog_json::Check::for_list(check))
             .collect(),

@@ -20,8 +20,6 @@ use crate::wire::json;
 /// Lists the endings that this server knows, newest first. `?session` selects one session.
 pub(crate) async fn list_ended(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    ctx.check_datacenter()
-        .map_err(ApiError::with_failed_read_headers)?;
     let wanted = ctx
         .query()
         .non_empty("session")

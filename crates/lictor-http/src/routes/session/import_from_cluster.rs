@@ -38,7 +38,6 @@ struct Lock {
 /// Handles `PUT /v1/operator/adopt`.
 pub(crate) async fn adopt(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    ctx.check_datacenter()?;
     // Like a snapshot restore, this request can make any session the holder of any lock, so it requires
     // `acl:write`.
     let permit = ctx.permit(Resource::Acl)?;

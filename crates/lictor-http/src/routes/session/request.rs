@@ -7,6 +7,8 @@ use lictor_proto::limits::LOCK_DELAY_DEFAULT;
 use lictor_proto::v1::{SessionBehavior, SessionRow, SessionServiceCheck, StringList};
 use serde_json::Value;
 
+use crate::response::error::ApiError;
+
 use lictor_proto::go_compat;
 
 /// The default node check of a session.
@@ -25,6 +27,8 @@ pub(super) struct SessionRequest {
     /// The deprecated `Checks` field. `null` is treated as an empty list.
     checks: Option<Vec<String>>,
     node_checks: Option<Vec<String>>,
+    /// Whether the request has `NodeChecks`, so that `node_checks` is not the default.
+    names_node_checks: bool,
     service_checks: Option<Vec<SessionServiceCheck>>,
 }
 
@@ -43,6 +47,7 @@ pub(super) fn decode(body: &[u8], this_node: &str) -> Result<SessionRequest, Str
         lock_delay_ns: nanos(LOCK_DELAY_DEFAULT),
         checks: None,
         node_checks: Some(vec![SERF_HEALTH.to_owned()]),
+        names_node_checks: false,
         service_checks: None,
     };
     if body.is_empty() {
@@ -63,7 +68,9 @@ impl SessionRequest {
     fn set(&mut self, name: &str, value: Value) -> Result<(), String> {
         match name.to_ascii_lowercase().as_str() {
             "checks" => self.checks = Some(go_json::strings(value, name)?.unwrap_or_default()),
-            "nodechecks" => self.node_checks = go_json::strings(value, name)?,
+            "nodechecks" => {
+                (self.node_checks, self.names_node_checks) = (go_json::strings(value, name)?, true);
+            }
             // For all other fields, `null` keeps the default.
             _ if value.is_null() => {}
             "name" => self.name = go_json::string(value, name)?,
@@ -116,6 +123,44 @@ impl SessionRequest {
             modify_index: 0,
             checks: list(checks),
             ttl_exact: self.ttl_exact,
+            is_nodeless: false,
+        })
+    }
+
+    /// Like [`Self::into_row`], for a request from another datacenter. Without a `Node`, the session belongs to no node of the
+    /// catalog, and is shown as `origin`: this datacenter cannot tell whether the client's host is alive.
+    ///
+    /// # Errors
+    ///
+    /// Also returns 400 if such a session has no TTL, or has checks.
+    pub(super) fn into_foreign_row(mut self, origin: &str) -> Result<SessionRow, ApiError> {
+        if !self.node.is_empty() {
+            return self.into_row().map_err(ApiError::internal);
+        }
+        let node_checks = self.node_checks.as_ref().filter(|_| self.names_node_checks);
+        let has_checks = [node_checks, self.checks.as_ref()]
+            .into_iter()
+            .flatten()
+            .any(|checks| !checks.is_empty())
+            || self
+                .service_checks
+                .as_ref()
+                .is_some_and(|checks| !checks.is_empty());
+        if has_checks {
+            return Err(ApiError::bad_request(
+                "A session from another datacenter cannot have checks, unless its Node names a node of this datacenter",
+            ));
+        }
+        (self.node, self.node_checks) = (origin.to_owned(), Some(Vec::new()));
+        let row = self.into_row().map_err(ApiError::internal)?;
+        if row.ttl_ms == 0 {
+            return Err(ApiError::bad_request(
+                "A session from another datacenter must have a TTL, unless its Node names a node of this datacenter",
+            ));
+        }
+        Ok(SessionRow {
+            is_nodeless: true,
+            ..row
         })
     }
 

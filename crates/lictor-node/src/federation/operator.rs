@@ -1,0 +1,117 @@
+//! Joining and leaving a federation, and the removal of another datacenter's servers.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use lictor_core::{GreetingResult, ProposeError};
+use lictor_proto::v1::federation_change::Change;
+use lictor_proto::v1::{FederationChange, WanRemoval, WanServer};
+
+use crate::federation::greetings::RECORD_TIMEOUT;
+use crate::federation::{Federation, FederationRefused};
+use crate::membership::join_command::{JoinError, join_each_address};
+use crate::write::Precondition;
+
+/// A server of another datacenter, for the member list.
+#[derive(Debug, Clone)]
+pub struct WanMember {
+    /// The name of its datacenter.
+    pub datacenter: String,
+    /// Its record in the table.
+    pub server: WanServer,
+    /// Whether its datacenter responds to this server, and has contact with it.
+    pub is_alive: bool,
+}
+
+impl From<FederationRefused> for JoinError {
+    fn from(refusal: FederationRefused) -> Self {
+        Self::Refused(refusal.to_string())
+    }
+}
+
+impl Federation {
+    /// Greets the servers at `contact` (`host:port`), and waits until both sides have stored each other. Succeeds if one
+    /// server replies.
+    pub(crate) async fn join(self: &Arc<Self>, contact: &str) -> Result<(), JoinError> {
+        self.check_enabled()?;
+        join_each_address(contact, |address| async move {
+            let greeting = self.step(|discovery, context| discovery.introduction(context));
+            let (peer, reply) = match self
+                .greet_once(&address, &greeting.ok_or(FederationRefused::Disabled)?)
+                .await
+            {
+                GreetingResult::Reply(peer, reply, _) => (peer, reply),
+                GreetingResult::OwnCluster => return Ok(()),
+                GreetingResult::Refused(reason) => return Err(JoinError::Refused(reason)),
+                GreetingResult::Timeout => return Err(JoinError::Refused("i/o timeout".to_owned())),
+            };
+            self.step(|discovery, context| {
+                discovery.observe(&peer, reply.description.unwrap_or_default(), context)
+            });
+            if self.wait_until_stored(&peer).await {
+                return Ok(());
+            }
+            Err(JoinError::Refused(format!(
+                "failed to store datacenter {}: this datacenter has no leader",
+                peer.datacenter
+            )))
+        })
+        .await
+    }
+
+    /// Notifies the other datacenters that this server, the last of its cluster, has left.
+    pub(crate) async fn leave(self: &Arc<Self>) {
+        let links = self.datacenters().into_iter().map(|datacenter| datacenter.link());
+        let addresses: Vec<_> = links
+            .filter_map(|link| Some(link.chosen()?.address.clone()))
+            .collect();
+        let Some(greeting) = self.step(|discovery, context| {
+            discovery.leave();
+            discovery.introduction(context)
+        }) else {
+            return;
+        };
+        let greetings = join_all(
+            addresses
+                .iter()
+                .map(|address| self.greet_once(address, &greeting)),
+        );
+        // A datacenter that misses the notice lists this server as failed.
+        let _ = tokio::time::timeout(RECORD_TIMEOUT, greetings).await;
+    }
+
+    /// Returns the servers of all other datacenters, including those that have left.
+    pub(crate) fn wan_members(self: &Arc<Self>) -> Vec<WanMember> {
+        let published = self.current();
+        let rows = published.membership.federation().all();
+        let members = rows.flat_map(|row| {
+            let link = published
+                .datacenters
+                .get(&row.name)
+                .map(|datacenter| datacenter.link());
+            row.servers.iter().map(move |server| WanMember {
+                datacenter: row.name.clone(),
+                is_alive: !server.has_left && link.as_ref().is_some_and(|link| link.is_alive(server.raft_id)),
+                server: server.clone(),
+            })
+        });
+        members.collect()
+    }
+
+    /// Marks a server of another datacenter as having left. With `prune`, forgets it.
+    pub(crate) async fn force_leave(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        member: &WanMember,
+        prune: bool,
+    ) -> Result<(), ProposeError> {
+        let change = Some(Change::Removed(WanRemoval {
+            datacenter: member.datacenter.clone(),
+            name: member.server.name.clone(),
+            prune,
+        }));
+        self.members
+            .federate(precondition, vec![FederationChange { change }])
+            .await
+    }
+}

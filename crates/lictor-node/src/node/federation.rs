@@ -1,0 +1,117 @@
+//! The part of the [`Node`] API that concerns other datacenters.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use lictor_core::ProposeError;
+use lictor_proto::LogIndex;
+use lictor_proto::v1::WritesSinceReply;
+use prost::Message as _;
+
+use crate::client_agent::server_connection::RETRY_PAUSE;
+use crate::federation::FederationOptions;
+use crate::federation::operator::WanMember;
+use crate::federation::remote_datacenter::RemoteDatacenter;
+use crate::membership::join_addresses::JoinAddresses;
+use crate::membership::join_command::JoinError;
+use crate::node::{Node, NodeReader};
+use crate::published_state::hold_timeout;
+use crate::transport::rpc_kind;
+use crate::write::Precondition;
+
+/// Federation.
+impl Node {
+    /// Lets this server take part in a federation, and joins the datacenters at `seeds`. Call it once, after
+    /// [`Self::connect`]. Without this call, the server refuses other datacenters.
+    pub fn start_federation(&self, options: FederationOptions, seeds: impl JoinAddresses + 'static) {
+        self.subsystems().federation.start(options, seeds);
+    }
+
+    /// Federates with the datacenter of the server at `contact` (`host:port`), for `join -wan`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`JoinError`] if no server responds there, if either side refuses the other, or if this datacenter has no
+    /// leader.
+    pub async fn join_wan(&self, contact: &str) -> Result<(), JoinError> {
+        self.subsystems().federation.join(contact).await
+    }
+
+    /// Marks a server of another datacenter as having left. With `prune`, also removes it from the member list. A server
+    /// that is running returns with its next greeting.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::propose_if`].
+    pub async fn force_leave_wan(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        member: &WanMember,
+        prune: bool,
+    ) -> Result<(), ProposeError> {
+        self.subsystems()
+            .federation
+            .force_leave(precondition, member, prune)
+            .await
+    }
+}
+
+/// Other datacenters. A client agent knows none.
+impl NodeReader {
+    /// Returns the address at which other datacenters reach this server, as `host:port`, or `None` if federation is disabled.
+    pub fn wan_address(&self) -> Option<&str> {
+        self.subsystems().federation.address()
+    }
+
+    /// Returns whether another datacenter is listed.
+    pub fn is_federated(&self) -> bool {
+        self.replica()
+            .membership
+            .load()
+            .federation()
+            .listed()
+            .next()
+            .is_some()
+    }
+
+    /// Returns the other datacenter with exactly this name, unless all of its servers have left.
+    pub fn datacenter(&self, name: &str) -> Option<Arc<RemoteDatacenter>> {
+        self.subsystems().federation.datacenter(name)
+    }
+
+    /// Returns the other datacenters, nearest first. Unreachable ones keep their place.
+    pub fn datacenters(&self) -> Vec<Arc<RemoteDatacenter>> {
+        self.subsystems().federation.datacenters()
+    }
+
+    /// Returns the servers of the other datacenters, including the latest that have left.
+    pub fn wan_members(&self) -> Vec<WanMember> {
+        self.subsystems().federation.wan_members()
+    }
+
+    /// On a client agent, asks the upstream server for a recent committed index of another datacenter. Returns `None` if
+    /// that server knows none, or does not respond.
+    pub async fn writes_since_in(&self, datacenter: &str) -> Option<LogIndex> {
+        let upstream = self.inner.upstream.get()?;
+        let (name, deadline) = (
+            Bytes::copy_from_slice(datacenter.as_bytes()),
+            Instant::now() + hold_timeout(),
+        );
+        loop {
+            let server = upstream.wait_for_server().await?;
+            tokio::select! {
+                response = upstream.peers.call(server, rpc_kind::WAN_WRITES_SINCE, name.clone(), deadline) => {
+                    if let Ok(response) = response {
+                        return WritesSinceReply::decode(response).ok()?.writes_since.map(LogIndex);
+                    }
+                }
+                () = upstream.server_changed(server) => {}
+            }
+            if Instant::now() >= deadline {
+                return None;
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! Cut links, and servers of another datacenter that fail or fall silent.
+
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use lictor_tests::{Cli, Federation, Server, has_open_files, skip, wait_until};
+use serde_json::json;
+
+use super::{
+    AT_ONCE, NOTICED_WITHIN, Transport, UNREACHABLE, await_response, await_status, create_session, expect,
+    federated, in_namespaces, put, with_and_without_tls,
+};
+use crate::TIMEOUT;
+
+/// The series that counts the blocking queries of a server.
+const WAITING: &str = "lictor_http_requests_waiting";
+
+/// Checks that reads and writes for a datacenter fail without waiting.
+fn expect_failures_at_once(origin: &Server, datacenter: &str) -> Result<()> {
+    let started = Instant::now();
+    for route in [
+        "kv/?recurse&stale",
+        "kv/missing?",
+        "health/service/web?",
+        "kv/a?index=1000000&wait=1m",
+    ] {
+        expect(
+            &origin.get(&format!("/v1/{route}&dc={datacenter}"))?,
+            500,
+            UNREACHABLE,
+        )?;
+    }
+    expect(
+        &origin.put(&format!("/v1/kv/a?dc={datacenter}"), "")?,
+        500,
+        UNREACHABLE,
+    )?;
+    ensure!(
+        started.elapsed() < AT_ONCE,
+        "the failures took {:?}",
+        started.elapsed()
+    );
+    Ok(())
+}
+
+/// Returns the number of the server in `dc2` to which `origin` forwards its requests.
+fn chosen_server(federation: &Federation, origin: &Server) -> Result<usize> {
+    let index = origin.get("/v1/kv/probe?dc=dc2")?.index()?;
+    let _query = origin.send_get(&format!("/v1/kv/probe?dc=dc2&index={index}&wait=1m"))?;
+    let is_waiting = |number: &usize| {
+        federation
+            .server(2, *number)
+            .metric(WAITING)
+            .is_ok_and(|count| count > 0)
+    };
+    wait_until("a server to hold the query", TIMEOUT, || {
+        Ok(federation.cluster(2).all().into_iter().find(is_waiting))
+    })
+}
+
+/// Runs `fault` while a client increments a counter in `dc2` with check-and-set through each origin. Every request must
+/// succeed, so a write that is applied twice, or is lost, shows as a refused one.
+fn without_failed_requests(
+    origins: &[std::net::SocketAddr],
+    fault: impl FnOnce() -> Result<()>,
+) -> Result<Duration> {
+    let is_done = AtomicBool::new(false);
+    let work = |at: usize| -> Result<Duration> {
+        let (mut client, mut longest, mut after_fault) =
+            (lictor_tests::Client::new(origins[at]), Duration::ZERO, 0);
+        let target = format!("/v1/kv/counter/{at}?dc=dc2");
+        let (mut index, mut count) = (0, 0_u64);
+        while after_fault < 20 {
+            let started = Instant::now();
+            count += 1;
+            let written = client.put(&format!("{target}&cas={index}"), count.to_string())?;
+            ensure!(
+                written.is_true(),
+                "write {count}: {} {}",
+                written.status,
+                written.text()
+            );
+            let read = client.get(&target)?;
+            ensure!(
+                read.status == 200 && read.value()? == count.to_string().as_bytes(),
+                "{} {}",
+                read.status,
+                read.text()
+            );
+            (index, longest) = (read.index()?, longest.max(started.elapsed()));
+            after_fault += usize::from(is_done.load(Ordering::Relaxed));
+        }
+        Ok(longest)
+    };
+    std::thread::scope(|scope| {
+        let workers: Vec<_> = (0..origins.len())
+            .map(|at| scope.spawn(move || work(at)))
+            .collect();
+        let started = wait_until("the clients to start", TIMEOUT, || {
+            let keys = lictor_tests::Client::new(origins[0])
+                .get("/v1/kv/counter/?keys&dc=dc2")?
+                .json()?;
+            Ok((keys.as_array().map(Vec::len) == Some(origins.len())).then_some(()))
+        });
+        let result = started.and_then(|()| fault());
+        is_done.store(true, Ordering::Relaxed);
+        let longest = workers
+            .into_iter()
+            .map(|worker| worker.join().ok().context("a client panicked")?);
+        let longest = longest.collect::<Result<Vec<_>>>()?.into_iter().max();
+        result.map(|()| longest.unwrap_or_default())
+    })
+}
+
+with_and_without_tls!(cut_is_noticed_and_forgotten_within_ten_seconds);
+fn cut_is_noticed_and_forgotten_within_ten_seconds(transport: Transport) -> Result<()> {
+    in_namespaces(&[1, 3, 1], transport, "", |federation, agent| {
+        let origins = [agent, federation.server(1, 0)];
+        put(agent, "/v1/kv/a?dc=dc2", "1")?;
+        let index = agent.get("/v1/kv/?recurse&dc=dc2")?.index()?;
+        let watches = origins
+            .map(|origin| origin.spawn_get(format!("/v1/kv/?recurse&stale&dc=dc2&index={index}&wait=5m")));
+
+        federation.set_cut(1, 2, true)?;
+        let cut = Instant::now();
+
+        expect(&agent.put("/v1/kv/a?dc=dc2", "2")?, 500, "the outcome is unknown").or_else(|error| {
+            // The agent may have had to ask for an index first, and then the write was never sent.
+            expect(&agent.put("/v1/kv/a?dc=dc2", "2")?, 500, UNREACHABLE).context(error)
+        })?;
+        for watch in watches {
+            expect(
+                &watch.join().ok().context("the thread panicked")??,
+                500,
+                UNREACHABLE,
+            )?;
+        }
+        ensure!(
+            cut.elapsed() < NOTICED_WITHIN,
+            "the open requests failed after {:?}",
+            cut.elapsed()
+        );
+        for origin in origins {
+            expect_failures_at_once(origin, "dc2")?;
+            put(origin, "/v1/kv/a", "local")?;
+            put(origin, "/v1/kv/a?dc=dc3", "third")?;
+        }
+        // dc3 reaches both, but neither relays a request nor vouches for a server.
+        put(federation.server(3, 0), "/v1/kv/b?dc=dc2", "third")?;
+        await_status(origins[1], "server-1.dc2", 4)?;
+        expect(&agent.get("/v1/catalog/datacenters")?, 200, "dc2")?;
+
+        federation.set_cut(1, 2, false)?;
+
+        let recovery = await_response(agent, "/v1/kv/b?raw&dc=dc2", 200, "third")?;
+        ensure!(recovery < NOTICED_WITHIN, "the recovery took {recovery:?}");
+        await_status(origins[1], "server-1.dc2", 1)
+    })
+}
+
+#[test]
+fn blocking_query_outlasts_a_short_cut() -> Result<()> {
+    in_namespaces(&[1, 1], Transport::Plaintext, "", |federation, agent| {
+        let two = federation.server(2, 0);
+        put(two, "/v1/kv/a", "before")?;
+        let watch = agent.spawn_get(format!(
+            "/v1/kv/a?raw&dc=dc2&index={}&wait=5m",
+            two.get("/v1/kv/a")?.index()?
+        ));
+        two.await_waiting_requests(1)?;
+        federation.set_cut(1, 2, true)?;
+        put(two, "/v1/kv/a", "during")?;
+
+        // New requests have begun to fail by the time that the link returns.
+        expect(&agent.get("/v1/kv/a?dc=dc2")?, 500, UNREACHABLE)?;
+        federation.set_cut(1, 2, false)?;
+
+        expect(&watch.join().ok().context("the thread panicked")??, 200, "during")
+    })
+}
+
+#[test]
+fn refused_connections_fail_open_and_new_requests_at_once() -> Result<()> {
+    federated(&[1, 1], |federation| {
+        let agent = federation.start_client_agent(1, "agent", "")?;
+        let index = agent.get("/v1/kv/a?dc=dc2")?.index()?;
+        let watch = agent.spawn_get(format!("/v1/kv/a?dc=dc2&index={index}&wait=5m"));
+        federation.server(2, 0).await_waiting_requests(1)?;
+
+        federation.server_mut(2, 0).kill()?;
+        let killed = Instant::now();
+
+        expect(
+            &watch.join().ok().context("the thread panicked")??,
+            500,
+            UNREACHABLE,
+        )?;
+        ensure!(
+            killed.elapsed() < AT_ONCE + Duration::from_secs(1),
+            "the query failed after {:?}",
+            killed.elapsed()
+        );
+        expect_failures_at_once(&agent, "dc2")
+    })
+}
+
+with_and_without_tls!(no_request_fails_when_the_chosen_server_falls_silent);
+fn no_request_fails_when_the_chosen_server_falls_silent(transport: Transport) -> Result<()> {
+    in_namespaces(&[1, 3], transport, "", |federation, agent| {
+        let one = federation.server(1, 0);
+        let chosen = chosen_server(federation, one)?;
+
+        let longest = without_failed_requests(&[agent.http_addr(), one.http_addr()], || {
+            federation.set_server_cut(2, chosen, true)
+        })?;
+
+        ensure!(longest < NOTICED_WITHIN, "a request took {longest:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn no_request_fails_when_the_servers_of_the_destination_are_killed_in_turn() -> Result<()> {
+    federated(&[1, 3], |federation| {
+        let agent = federation.start_client_agent(1, "agent", "")?;
+        let origins = [agent.http_addr(), federation.server(1, 0).http_addr()];
+        without_failed_requests(&origins, || {
+            for _ in 0..4 {
+                let chosen = chosen_server(federation, &agent)?;
+                federation.server_mut(2, chosen).crash_and_restart()?;
+            }
+            Ok(())
+        })
+        .map(drop)
+    })
+}
+
+#[test]
+fn client_agent_repeats_a_remote_write_at_another_server_of_the_origin() -> Result<()> {
+    federated(&[3, 1], |federation| {
+        let agent = federation.start_client_agent(1, "agent", "")?;
+        // The two logs have very different indexes, so that one of the wrong log cannot pass.
+        (0..300).try_for_each(|_| put(federation.server(1, 0), "/v1/kv/local", "").map(drop))?;
+        without_failed_requests(&[agent.http_addr(); 4], || {
+            (0..6).try_for_each(|round| federation.server_mut(1, round % 3).crash_and_restart())
+        })
+        .map(drop)
+    })
+}
+
+#[test]
+fn destination_without_a_leader_serves_only_stale_reads() -> Result<()> {
+    federated(&[1, 3], |federation| {
+        put(federation.server(1, 0), "/v1/kv/a?dc=dc2", "1")?;
+        federation.cluster(2).await_convergence(&[0, 1, 2])?;
+        (0..2).try_for_each(|number| federation.server_mut(2, number).kill())?;
+        let one = federation.server(1, 0);
+        await_response(one, "/v1/status/leader?dc=dc2", 200, "\"\"")?;
+
+        let stale = one.get("/v1/kv/a?raw&stale&dc=dc2")?;
+        ensure!(stale.text() == "1" && stale.header("X-Consul-Knownleader") == Some("false"));
+        let read = one.spawn_get("/v1/kv/?recurse&dc=dc2".to_owned());
+        expect(&one.put("/v1/kv/a?dc=dc2", "2")?, 500, "No cluster leader")?;
+        expect(
+            &read.join().ok().context("the thread panicked")??,
+            500,
+            "No cluster leader",
+        )
+    })
+}
+
+#[test]
+fn requests_into_a_cut_are_bounded_and_leave_room_for_all_others() -> Result<()> {
+    if !has_open_files(12_000) {
+        return skip("needs a limit of 12,000 open files");
+    }
+    let hcl = "limits { http_max_conns_per_client = 0 }";
+    in_namespaces(&[1, 1, 1], Transport::Plaintext, hcl, |federation, agent| {
+        for origin in [agent, federation.server(1, 0)] {
+            await_response(origin, "/v1/kv/a?dc=dc2", 404, "")?;
+            let mut flood = (0..5000)
+                .map(|_| origin.client().connect())
+                .collect::<Result<Vec<TcpStream>>>()?;
+            federation.set_cut(1, 2, true)?;
+
+            for stream in &mut flood {
+                std::io::Write::write_all(
+                    stream,
+                    b"GET /v1/kv/a?dc=dc2 HTTP/1.1\r\nHost: localhost\r\n\r\n",
+                )?;
+            }
+
+            put(origin, "/v1/kv/a", "local")?;
+            put(origin, "/v1/kv/a?dc=dc3", "third")?;
+            let statuses = flood
+                .iter_mut()
+                .map(|stream| Ok(lictor_tests::exchange(stream, b"")?.status));
+            let statuses = statuses.collect::<Result<Vec<_>>>()?;
+            ensure!(statuses.iter().all(|status| matches!(status, 429 | 500)));
+            ensure!(statuses.contains(&429), "no request exceeded the limit");
+            federation.set_cut(1, 2, false)?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn holder_that_is_cut_off_stops_before_its_lock_passes_on() -> Result<()> {
+    in_namespaces(&[1, 1], Transport::Plaintext, "", |federation, agent| {
+        let two = federation.server(2, 0);
+        let holder = Cli::lictor(agent)?.start(&["lock", "-datacenter=dc2", "job", "sleep 300"])?;
+        await_response(two, "/v1/kv/job/.lock", 200, "Session")?;
+        let without_ttl = create_session(agent, "dc2", &json!({"Node": "server-0"}))?;
+
+        federation.set_cut(1, 2, true)?;
+
+        let (code, _, errors) = holder.wait()?;
+        ensure!(
+            code != Some(0) && errors.to_lowercase().contains("lost"),
+            "{code:?} {errors}"
+        );
+        expect(&two.get("/v1/kv/job/.lock")?, 200, "Session")?;
+        await_response(two, "/v1/session/ended", 200, "agent.dc1")?;
+        expect(&two.get("/v1/session/list")?, 200, &without_ttl)
+    })
+}
