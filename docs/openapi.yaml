@@ -1530,6 +1530,30 @@ paths:
                         CertificatesExpireAt:
                           description: The earliest expiry of the member's certificates and CAs, in seconds since the Unix epoch.
                           type: [integer, "null"]
+                        Datacenters:
+                          description: A server's observations of each other datacenter. Empty for a client agent.
+                          type: array
+                          items:
+                            type: object
+                            properties:
+                              Name: {type: string}
+                              Error:
+                                description: Why requests for the datacenter fail at once. Empty if they are forwarded.
+                                type: string
+                              HasLeader:
+                                description: Null unless a server of the datacenter responds.
+                                type: [boolean, "null"]
+                              RoundTripMicroseconds: {type: [integer, "null"]}
+                        WANJoinFailures:
+                          description: Up to 16 addresses in a server's `retry_join_wan` that lead to no known datacenter.
+                          type: array
+                          items:
+                            type: object
+                            properties:
+                              Address:
+                                description: Empty if the setting yields no address.
+                                type: string
+                              Error: {type: string}
         "400": {$ref: "#/components/responses/BadRequest"}
         "403": {$ref: "#/components/responses/Forbidden"}
         "429": {$ref: "#/components/responses/TooManyRequests"}
@@ -1888,8 +1912,8 @@ components:
       name: dc
       in: query
       description: |
-        The datacenter. Lictor does not forward requests, so any name other than the local one gets 500. `datacenter` is an
-        alias and takes precedence.
+        The datacenter that executes the request. The default is the agent's own. An unknown or unreachable one gives 500.
+        `datacenter` is an alias and takes precedence.
       schema: {type: string}
     pretty:
       name: pretty
@@ -2200,7 +2224,7 @@ components:
           example: too many proposals in flight
     ServerError:
       description: |
-        The cluster has no leader, `dc` names another datacenter, or the request is invalid in a way that Consul reports with
+        The cluster has no leader, `dc` is unknown or unreachable, or the request is invalid in a way that Consul reports with
         500. After `outcome unknown: leadership changed`, the write may or may not have been applied.
 
         The server also responds with 500 if it cannot read a value from its disk. If a long response has already begun, the
@@ -2467,6 +2491,12 @@ components:
           type: string
         TTLExact:
           description: Extension. Present only if set.
+          type: boolean
+          const: true
+        Nodeless:
+          description: |
+            Extension. Present if the session was created from another datacenter without `Node`. It belongs to no node of the
+            catalog, and `Node` has the form `NODE.DATACENTER`.
           type: boolean
           const: true
         NodeChecks: {$ref: "#/components/schemas/NullableStrings"}

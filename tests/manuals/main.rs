@@ -56,10 +56,14 @@ pages! {
     #[ignore = "needs root or user namespaces"]
     "docs/operations/cluster.md" => on_private_host(operations::cluster),
     #[ignore = "needs root or user namespaces"]
+    "docs/operations/datacenters.md" => on_private_host(operations::datacenters),
+    #[ignore = "needs root or user namespaces"]
     "docs/operations/dns.md" => on_private_host(operations::dns),
     "docs/operations/history.md" => with_server(operations::history),
     #[ignore = "needs root or user namespaces"]
     "docs/operations/runbooks/corrupt-data-directory.md" => on_private_host(runbooks::corrupt_data_directory),
+    #[ignore = "needs root or user namespaces"]
+    "docs/operations/runbooks/datacenter-unreachable.md" => on_private_host(runbooks::datacenter_unreachable),
     #[ignore = "needs root or user namespaces"]
     "docs/operations/runbooks/lost-management-token.md" => on_private_host(runbooks::lost_management_token),
     #[ignore = "needs root or user namespaces"]
