@@ -12,6 +12,7 @@ use lictor_metrics::{RouteLabel, UNMATCHED_ROUTE};
 use crate::request::context::RequestContext;
 use crate::request::context::Verb::{self, Delete, Get, Post, Put};
 use crate::request::enterprise_params::EnterpriseCheck::{self, Partitions, Skip};
+use crate::request::query_string::Query;
 use crate::request::route::{
     Audited, BodyKind, Datacenter, HandlerFuture, Keys, Leader, MaxStale, Policy, Rate, Redaction, Repeat,
     Route, RunsOn,
@@ -45,6 +46,10 @@ macro_rules! to {
     };
 }
 
+fn is_put_or_delete(verb: Verb, _: Query<'_>) -> bool {
+    matches!(verb, Put | Delete)
+}
+
 policies! {
     //            runs on        dc      leader       keys       audit   redaction  rate
     LOCAL:        Local          Own     Optional     Zero       Writes  Plain      Exempt;
@@ -63,7 +68,7 @@ policies! {
     SNAPSHOT:     Server         Named   Required     Any        All     Plain      ByMethod;
     RENEWAL:      Server         Named   Authorizes   Zero       Writes  Plain      Exempt;
     DESTROY:      Server         Named   Required     Zero       Writes  Plain      ExceptLocks(|_, _| true);
-    FAIR_LOCK:    Server         Named   Required     Zero       Writes  Plain      ExceptLocks(|verb, _| matches!(verb, Put | Delete));
+    FAIR_LOCK:    Server         Named   Required     Zero       Writes  Plain      ExceptLocks(is_put_or_delete);
     ACL:          Server         Named   Initialized  Zero       Writes  AclId      ByMethod;
     TOKEN:        Server         Named   Initialized  Zero       All     TokenId    ByMethod;
     KEYRING:      KeyHolder      All     Required     Zero       All     Plain      ByMethod;

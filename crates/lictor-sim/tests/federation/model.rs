@@ -47,7 +47,7 @@ enum Event {
     /// A greeting arrives at an address, or its connection attempt does.
     Greeting(String, Box<WanGreeting>, Duration),
     Result(String, GreetingResult),
-    Proposal(Vec<FederationChange>),
+    Commit(Vec<FederationChange>),
 }
 
 /// The traffic of all servers.
@@ -254,7 +254,7 @@ impl World {
                     discovery.finish_greeting(&address, result, context);
                 });
             }
-            Event::Proposal(changes) => {
+            Event::Commit(changes) => {
                 let cluster = &mut self.clusters[self.servers[at].cluster];
                 let is_applied = cluster.has_leader;
                 self.traffic.log_entries += usize::from(is_applied && cluster.federate(changes));
@@ -373,7 +373,7 @@ impl World {
             WanEffect::Close(address) => drop(self.servers[at].connections.remove(&address)),
             WanEffect::Propose(changes) => {
                 let delay = Duration::from_millis(1 + self.random.below(30));
-                self.schedule(at, delay, Event::Proposal(changes));
+                self.schedule(at, delay, Event::Commit(changes));
             }
             WanEffect::Greet(address, greeting) => {
                 let is_new = self.servers[at].connections.insert(address.clone());
