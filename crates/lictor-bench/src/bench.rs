@@ -39,6 +39,8 @@ pub(crate) struct Bench {
     pub(crate) results: BTreeMap<(&'static str, Product), Vec<Sample>>,
     /// The number of measurements that failed.
     pub(crate) failures: BTreeMap<(&'static str, Product), usize>,
+    /// The reason why this machine cannot run a scenario, by its ID.
+    pub(crate) skipped: BTreeMap<&'static str, &'static str>,
     /// Remarks for the report, such as the reason why a measurement failed.
     pub(crate) notes: Vec<String>,
 }
@@ -186,6 +188,14 @@ impl Bench {
         self.binaries.iter().filter(takes_part).cloned().collect()
     }
 
+    /// Reports that this machine cannot run the selected scenarios of `phase`. That is not a failure.
+    pub(crate) fn skip(&mut self, phase: Phase, reason: &'static str) {
+        for scenario in self.selected(phase) {
+            self.skipped.insert(scenario.id, reason);
+            self.note(format!("skipped {}: {reason}", scenario.id));
+        }
+    }
+
     /// Prints a remark at once, and keeps it for the report.
     pub(crate) fn note(&mut self, note: String) {
         // This is only progress output, so a closed stderr must not abort the run.
@@ -247,5 +257,17 @@ mod tests {
             bench.failures,
             BTreeMap::from([(("empty-memory", Product::Etcd), 1)])
         );
+    }
+
+    #[test]
+    fn skipped_scenario_is_reported_with_its_reason_and_is_no_failure() {
+        let options = Options::parse_from(["lictor-bench", "--only", "wan-link-cut"]);
+        let mut bench = options.into_bench().unwrap();
+
+        bench.skip(Phase::WanLink, "no root");
+
+        assert_eq!(bench.skipped, BTreeMap::from([("wan-link-cut", "no root")]));
+        assert!(bench.report().ends_with("* skipped wan-link-cut: no root"));
+        assert!(bench.failures.is_empty());
     }
 }

@@ -175,10 +175,15 @@ pub(crate) struct Put {
 
 impl Put {
     pub(crate) fn new(keys: KeyRange) -> Self {
-        let target = format!("/v1/kv/{}", keys.name(0));
-        let key = keys.number_range("PUT ".len() + target.len());
+        Self::with_query(keys, "")
+    }
+
+    /// Creates the script. `query` must be empty or start with `?`.
+    pub(crate) fn with_query(keys: KeyRange, query: &str) -> Self {
+        let path = format!("/v1/kv/{}", keys.name(0));
+        let key = keys.number_range("PUT ".len() + path.len());
         Self {
-            bytes: request("PUT", &target, &[0; VALUE_BYTES]),
+            bytes: request("PUT", &(path + query), &[0; VALUE_BYTES]),
             key,
             keys,
             rng: Rng::unique(),

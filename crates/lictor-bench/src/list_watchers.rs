@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::io::Read as _;
+use std::ops::RangeInclusive;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
 use crate::bench::Bench;
-use crate::client_scripts::{KeyRange, Register};
+use crate::client_scripts::{KeyRange, Register, Rng, VALUE_BYTES};
 use crate::http_client::{BlockingConnection, Response, request};
 use crate::load_generator::{LoadOptions, run_load};
 use crate::metrics::{Metric, Sample, count_to_f64};
@@ -20,7 +21,7 @@ const AGENTS: usize = 10;
 /// Number of instances or keys in a list.
 const ELEMENTS: usize = 1000;
 /// The keys of the list, except the one that changes.
-const KEYS: KeyRange = KeyRange::flat("bench/fleet/", ELEMENTS - 1);
+pub(crate) const KEYS: KeyRange = KeyRange::flat("bench/fleet/", ELEMENTS - 1);
 /// Time before each change, in which the watchers reach the server.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest time over which the server's CPU use without changes is measured. That use is deducted.
@@ -33,6 +34,8 @@ enum List {
     /// The health of a service. One instance alternates between passing and critical.
     Instances,
     Keys,
+    /// The keys in the datacenter `dc2`. One of them gets random values.
+    RemoteKeys,
 }
 
 impl List {
@@ -40,6 +43,7 @@ impl List {
         match self {
             Self::Instances => "/v1/health/service/web?wait=5m",
             Self::Keys => "/v1/kv/bench/fleet/?recurse&wait=5m",
+            Self::RemoteKeys => "/v1/kv/bench/fleet/?recurse&wait=5m&dc=dc2",
         }
     }
 
@@ -55,6 +59,14 @@ impl List {
                 request("PUT", "/v1/kv/bench/fleet/changing", marker.as_bytes()),
                 base64_simd::STANDARD.encode_to_string(&marker),
             ),
+            Self::RemoteKeys => {
+                let mut value = [0; VALUE_BYTES];
+                Rng::new(number).fill(&mut value);
+                (
+                    request("PUT", "/v1/kv/bench/fleet/changing", &value),
+                    base64_simd::STANDARD.encode_to_string(value),
+                )
+            }
         }
     }
 
@@ -70,7 +82,7 @@ impl List {
         flate2::bufread::GzDecoder::new(response.body).read_to_end(&mut text)?;
         let field = match self {
             Self::Instances => "\"Checks\":",
-            Self::Keys => "\"Key\":",
+            Self::Keys | Self::RemoteKeys => "\"Key\":",
         };
         let count = memchr::memmem::find_iter(&text, field).count();
         ensure!(count == ELEMENTS, "a watcher got {count} of {ELEMENTS} elements");
@@ -182,23 +194,7 @@ impl Site {
     fn change(&mut self, list: List, count: usize, watchers: &mut [Watcher]) -> Result<usize> {
         let numbers = self.changes + 1..=self.changes + count;
         self.changes += count;
-        let mut writer = BlockingConnection::open(self.server.http())?;
-        std::thread::scope(|scope| {
-            let writing = scope.spawn(move || {
-                let mut due = Instant::now();
-                for number in numbers {
-                    due += CHANGE_INTERVAL;
-                    std::thread::sleep(due.saturating_duration_since(Instant::now()));
-                    ensure!(
-                        writer.round_trip(&list.change(number).0)?.status == 200,
-                        "a change failed"
-                    );
-                }
-                Ok(())
-            });
-            let responses = watch_until(list, &list.change(self.changes).1, watchers);
-            writing.join().ok().context("the writer panicked")?.and(responses)
-        })
+        change_and_watch(list, &self.server, numbers, watchers)
     }
 
     /// Creates tokens that may read the catalog and write one node each, as the hosts of a cluster have them.
@@ -227,6 +223,70 @@ impl Site {
         };
         (0..count).map(create).collect()
     }
+}
+
+/// Watchers of [`KEYS`] and one more key in another datacenter.
+pub(crate) struct RemoteWatchers<'a> {
+    remote: &'a Server,
+    watchers: Vec<Watcher>,
+    changes: usize,
+}
+
+impl<'a> RemoteWatchers<'a> {
+    /// Opens `count` watchers at `origin`, and waits until each has the list that `remote` stores.
+    pub(crate) fn open(origin: &Server, remote: &'a Server, count: usize) -> Result<Self> {
+        remote.connect()?.round_trip(&List::RemoteKeys.change(0).0)?;
+        let open = |_| {
+            Ok(Watcher {
+                connection: origin.connect()?,
+                token: String::new(),
+                index: 1,
+            })
+        };
+        let mut watchers = Self {
+            remote,
+            watchers: (0..count).map(open).collect::<Result<_>>()?,
+            changes: 0,
+        };
+        for _ in 0..2 {
+            watchers.change()?;
+        }
+        Ok(watchers)
+    }
+
+    /// Changes one key in the other datacenter, and waits until all watchers have the change.
+    pub(crate) fn change(&mut self) -> Result<()> {
+        self.changes += 1;
+        let numbers = self.changes..=self.changes;
+        change_and_watch(List::RemoteKeys, self.remote, numbers, &mut self.watchers).map(drop)
+    }
+}
+
+/// Makes the changes `numbers` at `server`, and waits until all watchers have the last. Returns the number of their responses.
+fn change_and_watch(
+    list: List,
+    server: &Server,
+    numbers: RangeInclusive<usize>,
+    watchers: &mut [Watcher],
+) -> Result<usize> {
+    let marker = list.change(*numbers.end()).1;
+    let mut writer = BlockingConnection::open(server.http())?;
+    std::thread::scope(|scope| {
+        let writing = scope.spawn(move || {
+            let mut due = Instant::now();
+            for number in numbers {
+                due += CHANGE_INTERVAL;
+                std::thread::sleep(due.saturating_duration_since(Instant::now()));
+                ensure!(
+                    writer.round_trip(&list.change(number).0)?.status == 200,
+                    "a change failed"
+                );
+            }
+            Ok(())
+        });
+        let responses = watch_until(list, &marker, watchers);
+        writing.join().ok().context("the writer panicked")?.and(responses)
+    })
 }
 
 /// Repeats each watcher's query until its response has `marker`. Returns the number of responses.

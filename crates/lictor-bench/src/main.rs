@@ -19,6 +19,7 @@ mod blocking_queries;
 mod child_process;
 mod client_scripts;
 mod cluster;
+mod datacenters;
 mod disk_use;
 mod dns;
 mod etcd;
@@ -40,6 +41,7 @@ mod server_process;
 mod session_destroy;
 mod single_faults;
 mod value_client;
+mod wan_link;
 mod workloads;
 
 use std::collections::BTreeMap;
@@ -135,6 +137,7 @@ impl Options {
             only: self.only,
             results: BTreeMap::new(),
             failures: BTreeMap::new(),
+            skipped: BTreeMap::new(),
             notes: Vec::new(),
         })
     }

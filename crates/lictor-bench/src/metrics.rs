@@ -52,6 +52,16 @@ pub(crate) enum Metric {
     Delivered,
     /// Number of sessions that still exist.
     Sessions,
+    /// Median latency in round trips between two datacenters, rounded to a whole number.
+    RoundTrips,
+    /// Bytes of the IP packets between two datacenters per change, in both directions.
+    LinkBytes,
+    /// 99th percentile latency of the control in seconds.
+    ControlP99,
+    /// [`Self::P99`] divided by [`Self::ControlP99`].
+    P99Ratio,
+    /// Number of requests that had no response yet at the end of the measurement.
+    Waiting,
 }
 
 impl Metric {
@@ -79,6 +89,11 @@ impl Metric {
             Self::Sent => "sent",
             Self::Delivered => "changes delivered",
             Self::Sessions => "sessions kept",
+            Self::RoundTrips => "round trips",
+            Self::LinkBytes => "bytes on the link",
+            Self::ControlP99 => "p99 of control",
+            Self::P99Ratio => "p99 relative to control",
+            Self::Waiting => "requests still waiting",
         }
     }
 
@@ -88,19 +103,24 @@ impl Metric {
             Self::Rate | Self::Flushes => format!("{}/s", with_separators(value)),
             Self::P50
             | Self::P99
+            | Self::ControlP99
             | Self::Worst
             | Self::Cpu
             | Self::ControlCpu
             | Self::LoadCpu
             | Self::Time => format_seconds(value),
-            Self::Written | Self::Device | Self::Memory | Self::AnonymousMemory | Self::Disk | Self::Sent => {
-                format_bytes(value)
-            }
-            Self::ControlRatio | Self::CpuRatio | Self::IdleCpu | Self::Delivered => {
+            Self::Written
+            | Self::Device
+            | Self::Memory
+            | Self::AnonymousMemory
+            | Self::Disk
+            | Self::Sent
+            | Self::LinkBytes => format_bytes(value),
+            Self::ControlRatio | Self::CpuRatio | Self::P99Ratio | Self::IdleCpu | Self::Delivered => {
                 format!("{:.1} %", value * 100.0)
             }
             Self::DiskPerByte => format!("{value:.2}"),
-            Self::Failed | Self::Sessions => format!("{value:.0}"),
+            Self::Failed | Self::Sessions | Self::RoundTrips | Self::Waiting => format!("{value:.0}"),
         }
     }
 }

@@ -114,6 +114,7 @@ impl Bench {
             "phase": format!("{:?}", scenario.phase),
             "rounds": rounds,
             "seconds": window.as_secs_f64(),
+            "skipped": self.skipped.get(scenario.id),
             "targets": targets.collect::<Value>(),
             "results": products.map(describe).collect::<Map<_, _>>(),
         })

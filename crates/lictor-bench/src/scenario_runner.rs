@@ -16,6 +16,7 @@ use crate::lock_handoff::{self, KvQueuedLock};
 use crate::metrics::{Metric, Sample, count_to_f64};
 use crate::scenarios::Phase;
 use crate::server_process::{Binary, Product, Server, ServerMode};
+use crate::wan_link::WanLink;
 use crate::workloads::{Workload, create_sessions};
 
 pub(crate) const SMALL: KeyRange = KeyRange::flat("bench/small/", 10_000);
@@ -49,6 +50,16 @@ impl Bench {
             Phase::Small | Phase::Tree | Phase::ClientAgent => return self.run_alternating(phase),
             Phase::Acl => return self.run_acl_phase(),
             Phase::Dns => return self.run_dns_phase(),
+            Phase::Datacenters => return self.run_datacenters_phase(),
+            Phase::WanLink => match WanLink::obstacle() {
+                Some(reason) => return self.skip(phase, reason),
+                None => |bench, binary| {
+                    bench.measure_each(Phase::WanLink, binary.product, |bench, id| {
+                        bench.measure_over_link(id, binary)
+                    });
+                    Ok(())
+                },
+            },
             Phase::History => Self::run_history_phase,
             Phase::Values => Self::run_values_phase,
             Phase::Watch => Self::run_watch_phase,

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use crate::metrics::Metric::{
-    self, ControlRatio, Cpu, CpuRatio, DiskPerByte, Failed, IdleCpu, Memory, P50, P99, Rate, Sent, Sessions,
-    Time, Worst, Written,
+    self, ControlRatio, Cpu, CpuRatio, DiskPerByte, Failed, IdleCpu, LinkBytes, Memory, P50, P99, P99Ratio,
+    Rate, RoundTrips, Sent, Sessions, Time, Worst, Written,
 };
 use crate::metrics::Target::{self, AtLeast, AtMost, AtMostMultiple, Fraction, Multiple, Unchanged};
 use crate::server_process::Product;
@@ -52,6 +52,10 @@ pub(crate) enum Phase {
     Failover,
     /// Faults of one of three servers while 64 clients write elsewhere. Each scenario starts a new cluster.
     SingleFaults,
+    /// Two datacenters of one server each, on loopback. Those of each product keep running and are measured alternately.
+    Datacenters,
+    /// Two datacenters in network namespaces, with a round trip of 80 ms between them. Each scenario starts new servers.
+    WanLink,
     /// A three-server cluster with one large key. Each measurement round starts a new cluster.
     Disk,
     /// Scenarios on a three-server cluster with one million keys. Each measurement round starts a new
@@ -76,6 +80,7 @@ impl Phase {
             | Self::Dns
             | Self::History
             | Self::Values
+            | Self::Datacenters
             | Self::Cluster => 3,
             Self::Watch
             | Self::SessionDestroy
@@ -84,6 +89,7 @@ impl Phase {
             | Self::Fleet
             | Self::Failover
             | Self::SingleFaults
+            | Self::WanLink
             | Self::Disk
             | Self::ClusterMillion
             | Self::Large
@@ -743,6 +749,54 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         &[(Worst, at_most(1.0, 1.0)), (Failed, at_most(0.0, 0.0))],
     )
     .against(BOTH),
+    scenario(
+        "wan-get-64",
+        "remote GET without delay, 64 clients (CPU of both servers)",
+        Phase::Datacenters,
+        &[(Rate, times(4.0, 3.0))],
+    ),
+    scenario(
+        "wan-put-64",
+        "remote PUT without delay, 64 clients (CPU of both servers)",
+        Phase::Datacenters,
+        &[(Rate, times(4.0, 3.0))],
+    ),
+    scenario(
+        "wan-link-get",
+        "80 ms apart: remote GET on an open connection",
+        Phase::WanLink,
+        &[(RoundTrips, at_most(1.0, 1.0))],
+    ),
+    scenario(
+        "wan-link-put",
+        "80 ms apart: remote PUT on an open connection",
+        Phase::WanLink,
+        &[(RoundTrips, at_most(1.0, 1.0))],
+    ),
+    scenario(
+        "wan-link-prefix",
+        "80 ms apart: one of 1,000 remote keys changes, 100 prefix watchers (per change)",
+        Phase::WanLink,
+        &[(LinkBytes, fraction(200.0, 50.0))],
+    ),
+    scenario(
+        "wan-link-silent-server",
+        "80 ms apart: until a silent remote server is avoided",
+        Phase::WanLink,
+        &[(Time, at_most(3.0, 10.0))],
+    ),
+    scenario(
+        "wan-link-cut",
+        "80 ms apart: until requests into a cut datacenter fail at once",
+        Phase::WanLink,
+        &[(Time, at_most(5.0, 10.0))],
+    ),
+    scenario(
+        "wan-link-local",
+        "80 ms apart: local GET, 64 clients, while 5,000 requests aim at a cut datacenter (control: none)",
+        Phase::WanLink,
+        &[(P99Ratio, at_most(1.1, 1.5))],
+    ),
     scenario(
         "disk-rewrite",
         "three servers: peak disk use while one 100 KB key is rewritten 20,000 times",

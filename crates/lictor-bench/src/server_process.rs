@@ -134,8 +134,21 @@ impl Server {
         ports: Ports,
         others: &[Ports],
     ) -> Result<Self> {
+        Self::launch_with(binary, mode, parent, ports, others, |_| {})
+    }
+
+    /// Starts a server like [`Self::launch_at`], after `adjust` has changed its options.
+    pub(crate) fn launch_with(
+        binary: &Binary,
+        mode: ServerMode,
+        parent: &Path,
+        ports: Ports,
+        others: &[Ports],
+        adjust: impl FnOnce(&mut ServerOptions),
+    ) -> Result<Self> {
         let dir = create_server_dir(parent, binary.product)?;
-        let options = options(binary, mode, &dir, ports, others);
+        let mut options = options(binary, mode, &dir, ports, others);
+        adjust(&mut options);
         let launched = Instant::now();
         Ok(Self {
             binary: binary.clone(),
@@ -188,7 +201,11 @@ impl Server {
     }
 
     pub(crate) fn http(&self) -> SocketAddr {
-        SocketAddr::from((Ipv4Addr::LOCALHOST, self.ports.http))
+        let node = self.options.node_config.as_ref();
+        SocketAddr::from((
+            node.map_or(Ipv4Addr::LOCALHOST, |node| node.address),
+            self.ports.http,
+        ))
     }
 
     pub(crate) fn ports(&self) -> Ports {

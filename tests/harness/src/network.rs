@@ -107,11 +107,13 @@ impl Network {
         Ok(())
     }
 
-    fn router(&self) -> String {
+    /// Returns the name of the router's namespace.
+    pub fn router(&self) -> String {
         format!("{}hub", self.tag)
     }
 
-    fn namespace(&self, server: u8) -> String {
+    /// Returns the name of a server's namespace.
+    pub fn namespace(&self, server: u8) -> String {
         format!("{}s{server}", self.tag)
     }
 
