@@ -110,9 +110,9 @@ class Process:
 class Agent(Process):
     """A server or client agent. It keeps its ports and its data across restarts."""
 
-    def __init__(self, binary, directory, name, args, token="", has_dns=False):
+    def __init__(self, binary, directory, name, args, token="", has_dns=False, has_wan=False):
         self.name, self.token = name, token
-        self.ports = {key: Port() for key in ["http", "server", "serf_lan", *["dns"] * has_dns]}
+        self.ports = {key: Port() for key in ["http", "server", "serf_lan", *["dns"] * has_dns, *["serf_wan"] * has_wan]}
         self.address = f"127.0.0.1:{self.ports['http']}"
         self.base = f"http://{self.address}"
         self.join_flag = f"-retry-join=127.0.0.1:{self.ports['serf_lan']}"
@@ -135,6 +135,16 @@ class Agent(Process):
 
     def get_json(self, path):
         return json.loads(self.request("GET", path) or "null")
+
+    def join_wan(self, other):
+        """Federates two single servers that have `has_wan`, and waits until each can read from the other's datacenter."""
+        def is_reachable_from(origin):
+            with contextlib.suppress(OSError):
+                names = origin.get_json("/v1/catalog/datacenters")
+                return len(names) > 1 and all(origin.get_json(f"/v1/status/leader?dc={name}") for name in names)
+
+        self.request("PUT", f"/v1/agent/join/127.0.0.1:{other.ports['serf_wan']}?wan=1")
+        wait_until(f"{self.name} and {other.name} to federate", lambda: is_reachable_from(self) and is_reachable_from(other))
 
     def wait_until_ready(self):
         """Waits until the agent's node is healthy in the catalog, which sessions require. Writes nothing."""
@@ -167,10 +177,10 @@ class Agents:
     def __exit__(self, *_):
         self.close()
 
-    def add(self, *args, name=None, has_dns=False):
+    def add(self, *args, name=None, has_dns=False, has_wan=False):
         """Creates an agent with these flags, and does not start it. Without `-server` or `-dev`, it is a client agent."""
         name = name or f"node-{len(self.all)}"
-        self.all.append(Agent(self.binary, self.directory / name, name, args, self.token, has_dns))
+        self.all.append(Agent(self.binary, self.directory / name, name, args, self.token, has_dns, has_wan))
         return self.all[-1]
 
     def server(self, *args, **options):
