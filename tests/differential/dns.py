@@ -3,10 +3,10 @@
 
 Usage: BIN=path/to/lictor CONSUL=path/to/consul dns.py
 
-Each product runs a server with the default DNS settings, and a client agent with many others. Both get the same catalog and
-the same queries. The comparison covers the code, the flags, OPT and every record, but not the order of the records or the
-SOA's serial. A query in DIFFERENT must differ, and give the listed result on Lictor. A query in EQUIVALENT must differ too, and
-match Consul's response to another query.
+Each product runs a server with the default DNS settings, and a client agent with many others. They are federated with the
+datacenter `far`. Both products get the same catalogs and the same queries. The comparison covers the code, the flags, OPT and
+every record, but not the order of the records or the SOA's serial. A query in DIFFERENT must differ, and give the listed result
+on Lictor. A query in EQUIVALENT must differ too, and match Consul's response to another query.
 """
 
 import json
@@ -21,6 +21,7 @@ from lictor_harness import Agents  # noqa: E402
 
 CLIENT_SETTINGS = """
 alt_domain = "example.test"
+translate_wan_addrs = true
 dns_config {
   only_passing = true
   enable_truncate = true
@@ -73,7 +74,25 @@ PREPARED_QUERIES = [
     {"Name": "q.one", "Service": {"Service": "web", "Tags": ["primary"]}, "DNS": {"TTL": "21s"}},
     {"Name": "either", "Service": {"Service": "mixed"}},
     {"Name": "all-", "Template": {"Type": "name_prefix_match"}, "Service": {"Service": "${name.suffix}"}},
+    {"Name": "nearest", "Service": {"Service": "remote", "Failover": {"NearestN": 1}}, "DNS": {"TTL": "22s"}},
+    {"Name": "listed", "Service": {"Service": "nat", "Failover": {"Datacenters": ["dc2", "far"]}}},
+    {"Name": "stays", "Service": {"Service": "web", "Failover": {"NearestN": 1}}},
+    {"Name": "nowhere", "Service": {"Service": "down", "Failover": {"NearestN": 1}}},
 ]
+
+# The registrations and the prepared query of the datacenter `far`.
+FAR_NODES = {
+    "n1": {"Address": "10.4.0.1", "TaggedAddresses": {"wan": "198.51.100.1"}, "NodeMeta": {"place": "far"}},
+    "f2": {"Address": "10.4.0.2"},
+}
+FAR_INSTANCES = [
+    ("n1", {"Service": "web", "Port": 90, "Tags": ["primary"]}),
+    ("f2", {"Service": "web", "Port": 91, "Address": "10.5.0.1"}),
+    ("n1", {"Service": "remote", "Port": 92}),
+    ("f2", {"Service": "nat", "Port": 93, "TaggedAddresses": {"wan": {"Address": "198.51.100.2", "Port": 9300}}}),
+    ("f2", {"Service": "alias", "Port": 94, "Address": "db.service.consul"}),
+]
+FAR_QUERY = {"Name": "theirs", "Service": {"Service": "db", "Failover": {"NearestN": 1}}}
 
 SAME = """
 consul.service.consul A; consul.service.consul AAAA; client.node.dc1.consul A +noadditional
@@ -100,6 +119,12 @@ q.one.query.consul A +subnet=10.9.8.0/24; x.query.consul A +subnet=10.9.8.0/24; 
 -x 10.0.0.1; -x 10.0.0.3; -x 10.1.0.1; -x 10.1.0.2; -x fd00::6; -x fd00::7
 consul SOA; consul NS; x.consul A; web.connect.consul A; web.ingress.consul A
 example.com A +noedns; consul A +opcode=status +noedns +noadflag
+web.service.far.consul A; web.service.far.consul SRV; WEB.service.FAR.consul A; web.service.far.dc.consul A
+primary.web.service.far.consul SRV; _web._tcp.service.far.consul SRV; _web._primary.far.consul SRV; web.service.far.consul MX
+web.service.far.example.test SRV +noedns; db.service.far.consul A; remote.service.consul A; alias.service.far.consul A
+nat.service.far.consul A; nat.service.far.consul SRV; n1.node.far.consul ANY; f2.node.far.consul A; n3.node.far.consul A
+nearest.query.consul A; nearest.query.consul SRV; listed.query.consul SRV; stays.query.consul SRV; nowhere.query.consul A
+theirs.query.far.consul SRV; theirs.query.consul A; nearest.query.far.consul A
 """.replace("\n", ";")
 
 # Queries whose records are a random subset, so that only their numbers are compared.
@@ -163,7 +188,9 @@ class Product:
     """A server and a client agent of one binary, with the catalog and the prepared queries."""
 
     def __init__(self, agents):
-        server = agents.server("-dev", "-log-level=error", name="server", has_dns=True)
+        server = agents.server("-dev", "-log-level=error", name="server", has_dns=True, has_wan=True)
+        far = agents.server("-dev", "-log-level=error", "-datacenter=far", name="far-server", has_wan=True)
+        far.join_wan(server)
         client = agents.client_agent(server, "-log-level=error", "-hcl", CLIENT_SETTINGS, name="client", has_dns=True)
         self.agents = {"server": server, "client": client}
         for node, service, status in INSTANCES:
@@ -176,6 +203,9 @@ class Product:
                 self.send("PUT", "catalog/register", {**node, "Service": {"Service": service, "Port": 80}})
         for query in PREPARED_QUERIES:
             self.send("POST", "query", query)
+        for node, service in FAR_INSTANCES:
+            self.send("PUT", "catalog/register", {"Datacenter": "far", "Node": node, **FAR_NODES[node], "Service": service})
+        self.send("POST", "query?dc=far", FAR_QUERY)
 
     def send(self, method, path, body):
         self.agents["server"].request(method, f"/v1/{path}", json.dumps(body).encode())

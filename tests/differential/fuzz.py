@@ -25,7 +25,7 @@ from lictor_harness import Agents  # noqa: E402
 
 ROOT_TOKEN = "c0ffee00-1111-4222-8333-444444444444"
 NO_SESSION = "00000000-dead-4000-8000-000000000000"
-OWN_NODES = ("n1", "s1")  # The nodes of the running agents; see `Server`.
+OWN_NODES = ("n1", "s1", "n2", "s2", "n1.dc1", "n2.dc2")  # The nodes of the running agents; see `Server` and datacenters.py.
 NODE_IDS = ["11111111-1111-4111-8111-11111111111%d" % i for i in range(3)]
 ACL = 'acl {\nenabled = true\n%s\ntokens {\ninitial_management = "' + ROOT_TOKEN + '"\nagent = "' + ROOT_TOKEN + '"\n}\n}'
 CONFIGS = {"open": "", "deny": ACL % 'default_policy = "deny"', "allow": ACL % 'default_policy = "allow"',
@@ -76,29 +76,39 @@ class Connection:
 
 
 class Server:
-    """Node n1, which receives all requests. It is a server, or with `through_agent` a client agent of server s1."""
+    """Node n1, which receives all requests. It is a server, or with `through_agent` a client agent of server s1.
 
-    def __init__(self, agents, config, through_agent):
+    In datacenters.py, `number` is that of the datacenter and of its nodes.
+    """
+
+    def __init__(self, agents, config, through_agent, number=1, has_wan=False):
         self.binary, self.root_token = agents.binary, None if config == "open" else ROOT_TOKEN
         self.directory, agents.token = agents.directory, self.root_token
+        self.datacenters = [self]
         if through_agent:
-            server = agents.server("-dev", *self.flags(8, CONFIGS[config]), name="s1")
+            server = agents.server("-dev", *self.flags(number, 8, CONFIGS[config]), name=f"s{number}", has_wan=has_wan)
             # Without caching, the agent's own endpoints see an ACL update at once, as a server's do.
             acl = CONFIGS[config].replace("tokens {", 'token_ttl = "1ns"\npolicy_ttl = "1ns"\nrole_ttl = "1ns"\ntokens {')
-            agent = agents.client_agent(server, *self.flags(9, acl), name="n1")
+            agent = agents.client_agent(server, *self.flags(number, 9, acl), name=f"n{number}")
         else:
-            agent = agents.server("-dev", *self.flags(9, CONFIGS[config]), name="n1")
-        self.agent, self.port = agent, agent.ports["http"].number
+            server = agent = agents.server("-dev", *self.flags(number, 9, CONFIGS[config]), name=f"n{number}", has_wan=has_wan)
+        self.server, self.agent, self.port = server, agent, agent.ports["http"].number
         self.connect()
 
     def connect(self):
         self.agent.wait_until_ready()
         self.conn = Connection(self.port)
 
+    # Requests go to this server and are executed by it. `Federation` in datacenters.py has the same methods.
+    def origin(self, op): return self
+    def source_of_rows(self, op, response): return self
+    def state_views(self, is_acl): return ACL_STATE if is_acl else STATE
+    def is_known_difference(self, op, a, b): return is_known_difference(op, a, b)
+
     @staticmethod
-    def flags(id_digit, config):
+    def flags(number, id_digit, config):
         hcl = 'connect {\nenabled = false\n}\npeering {\nenabled = false\n}\ncheck_update_interval = "0s"\ndisable_coordinates = true\n'
-        return ["-log-level", "error", "-node-id", f"99999999-9999-4999-8999-99999999999{id_digit}", "-hcl", hcl + config]
+        return ["-log-level", "error", f"-datacenter=dc{number}", "-node-id", f"99999999-9999-4999-8999-9999999999{number}{id_digit}", "-hcl", hcl + config]
 
     def request(self, method, path, body=b""):
         return self.conn.send(method, path, body, self.root_token).read_response()
@@ -287,7 +297,7 @@ def route(op):
 
 def format_op(op):
     body = op.get("body", "")
-    return " ".join(filter(None, [op["method"], op["path"], body != "" and to_json(body),
+    return " ".join(filter(None, ["at" in op and f"at {op['at']}:", op["method"], op["path"], op.get("dc") and f"[{op['dc']}]", body != "" and to_json(body),
                                   "token" in op and f"[token {op['token']}]", "save" in op and "-> " + op["save"]]))
 
 
@@ -343,12 +353,13 @@ def run_sequence(pair, ops, views=()):
         STATS["responses"] += 1
         if agreed.get(id(op)) == responses:
             return True
-        a, b = ({"status": x.status, "body": mask_known_differences(op, s.normalize(x.body, step, f)), "filtered": x.filtered} for s, x, f in zip(pair, responses, floors))
+        sources = [s.source_of_rows(op, x) for s, x in zip(pair, responses)]
+        a, b = ({"status": x.status, "body": mask_known_differences(op, s.normalize(x.body, step, floors[s])), "filtered": x.filtered} for s, x in zip(sources, responses))
         if op["method"] == "GET" and re.fullmatch(r"kv/[^?]*(\?raw)?", op["path"]) and a["status"] == 200:
-            a["index"], b["index"] = (s.steps.get(x.index) for s, x in zip(pair, responses))
+            a["index"], b["index"] = (s.steps.get(x.index) for s, x in zip(sources, responses))
         if restored_to_consul and "snapshot-check-changed" in AVOIDED:
             a, b = (json.loads(to_json(x), object_hook=lambda row: {**row, "ModifyIndex": 0} if "CheckID" in row else row) for x in (a, b))
-        if is_known_difference(op, a, b):
+        if lictor.is_known_difference(op, a, b):
             return True
         for at, x, y in [(f" {a['status']}/{b['status']}", a["body"], b["body"])] if a["status"] != b["status"] else differences(a, b):
             hint = re.sub(r'''"[^"]*"|'[^']*'|\d+''', "", x)[:40] if isinstance(x, str) and len(x) > 14 else ""
@@ -371,10 +382,10 @@ def run_sequence(pair, ops, views=()):
         if n in blocking and (not before or before != now or blocking[n].ready(0)):
             blocking.pop(n).close()
         if n not in blocking and now.index:
-            blocking[n] = lictor.send(Connection(lictor.port), view, f"index={now.index}&wait=5m")
+            blocking[n] = lictor.send(Connection(lictor.origin(view).port), view, f"index={now.index}&wait=5m")
 
     for step, op in enumerate(ops, 1):
-        floors = [max(s.steps) for s in pair]
+        floors = {datacenter: max(datacenter.steps) for s in pair for datacenter in s.datacenters}
         is_acl_write = op["path"].startswith("acl/")
         if op["method"] == "SNAPSHOT":
             transfer = (consul, lictor, []) if op == TO_LICTOR else (lictor, consul, ["-format=consul"])
@@ -393,7 +404,7 @@ def run_sequence(pair, ops, views=()):
             continue
         if is_acl_write:  # An ACL write can change the results visible to a token without changing their index.
             last.clear()
-        state = ACL_STATE if is_acl_write else STATE
+        state = lictor.state_views(is_acl_write)
         if op["path"].startswith("agent/"):
             wait_for_catalog_sync(lictor)
         dumps = [[s.execute(view) for view in state] for s in pair]
@@ -768,15 +779,16 @@ def count_late_invalidations(server):
     return late
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+def main(usage=__doc__, products=(Server, Server), generator=Generator, all_profiles=PROFILES, all_cases=CASES):
+    """`products` are the classes that run Consul and Lictor."""
+    parser = argparse.ArgumentParser(description=usage, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name, default in dict(seed=1, runs=20, steps=60, seconds=180, shrink=10, only="", avoid="").items():
         parser.add_argument("--" + name, type=type(default), default=default)
     parser.add_argument("--all", action="store_true")
     parser.add_argument("--agent", action="store_true")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))
-    profiles = {name: p for name, p in PROFILES.items() if not args.only or name in args.only.split(",")}
+    profiles = {name: p for name, p in all_profiles.items() if not args.only or name in args.only.split(",")}
     avoid, results, reported = set(NEVER_GENERATED) | set(args.avoid.split(",")), [], set()
 
     def report(name, error):
@@ -784,19 +796,19 @@ def main():
         print(f"FAIL {name}: {error}" if error else f"ok {name}", flush=True)
 
     for config in CONFIGS:
-        cases = {name: case[1:] for name, case in CASES.items() if case[0] == config and not (args.agent and name in SERVER_ONLY_CASES)}
+        cases = {name: case[1:] for name, case in all_cases.items() if case[0] == config and not (args.agent and name in SERVER_ONLY_CASES)}
         selected = {name: weights for name, (wanted, weights) in profiles.items() if wanted == config}
         if not cases and not selected:
             continue
         with contextlib.ExitStack() as stack:
-            pair = [Server(stack.enter_context(Agents(os.environ[name])), config, args.agent) for name in ("CONSUL", "BIN")]
+            pair = [product(stack.enter_context(Agents(os.environ[name])), config, args.agent) for product, name in zip(products, ("CONSUL", "BIN"))]
             AVOIDED.clear()
             for name, case in cases.items():
                 found = run_sequence(pair, *case) and run_sequence(pair, *case)
                 report(name, found and min(found.values())[1])
                 if found and not args.all:
                     avoid.add(name.partition("/")[0])
-            if config == "open":
+            if config == "open" and all_cases is CASES:
                 late = [count_late_invalidations(server) for server in pair]
                 report("agent-answers-early", late[1] and "a session still exists after the request that failed its check has returned: Consul %d, Lictor %d of 100" % tuple(late))
             AVOIDED.update(avoid)
@@ -809,7 +821,7 @@ def main():
                     unsupported = {"service-retagged", "service-renamed", "running-lock-delay"} if "snapshot" in name else set()
                     if args.agent and "agent" in weights:
                         unsupported.add("service-retagged")  # See SERVER_ONLY_CASES.
-                    ops, views = Generator(f"{name} {seed}", weights, config != "open", avoid | unsupported).sequence(args.steps)
+                    ops, views = generator(f"{name} {seed}", weights, config != "open", avoid | unsupported).sequence(args.steps)
                     if "snapshot" in name:
                         third = args.steps // 3
                         ops = ops[:-2 * third] + [TO_LICTOR] + ops[-2 * third:-third] + [TO_CONSUL] + ops[-third:]
