@@ -83,7 +83,7 @@ export function usePermissions(...operations: Operation[]): boolean[] {
     const controller = new AbortController();
     const { signal } = controller;
     const report = (allowed: boolean[]) => signal.aborted || setResult({ body, allowed });
-    request("/v1/internal/acl/authorize", { method: "POST", body, signal })
+    request("/v1/internal/acl/authorize", { method: "POST", isRead: true, body, signal })
       .then((response) => report(parseJson<{ Allow: boolean }[]>(response).map(({ Allow }) => Allow)))
       // If the check fails, offer every action. The server still enforces ACLs on the actual request.
       .catch(() => report(operations.map(() => true)));

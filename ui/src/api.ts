@@ -1,5 +1,6 @@
 // HTTP client: requests, user-facing error messages, blocking queries and polling.
 import { useEffect, useState } from "preact/hooks";
+import { DATACENTER, reportFailure } from "./datacenter";
 import { hasLeader, leaderChange } from "./leader";
 import { currentToken, getSettings } from "./settings";
 
@@ -58,11 +59,14 @@ export function resetLatestIndex(): void {
 
 /** The endpoint that describes the request's own token. */
 export const TOKEN_SELF_PATH = "/v1/acl/token/self";
+/** The endpoints that describe the contacted agent, whatever `?dc` says. */
+const AGENT_PATHS = /^\/v1\/(agent\/|catalog\/datacenters)/;
 /** The window event dispatched for a 403 response. Its `detail` is the response body. */
 export const FORBIDDEN_EVENT = "lictor-forbidden";
 
 /**
- * Sends a request to the current server. A 404 is returned, not thrown, because it is the normal response for a missing key.
+ * Sends a request for the page's datacenter to the current server. A 404 is returned, not thrown, because it is the normal
+ * response for a missing key.
  *
  * Without a leader, a read is sent with `?stale`. A read in flight is sent again when the cluster loses or regains its leader.
  * Otherwise it would wait for a leader and fail, or stay a stale read for as long as it blocks.
@@ -86,10 +90,11 @@ async function send(path: string, options: Options): Promise<ApiResponse> {
   const token = options.token ?? currentToken();
   if (token) headers["X-Consul-Token"] = token;
   const timeout = options.timeoutMs ? AbortSignal.timeout(options.timeoutMs) : undefined;
+  const dc = DATACENTER && !AGENT_PATHS.test(path) ? DATACENTER : undefined;
   let response: Response;
   let text: string;
   try {
-    response = await fetch(getSettings().server + withQuery(path, options.query), {
+    response = await fetch(getSettings().server + withQuery(path, { ...options.query, dc }), {
       method: options.method ?? "GET",
       body: options.body,
       headers,
@@ -103,6 +108,7 @@ async function send(path: string, options: Options): Promise<ApiResponse> {
     throw new ApiError(timeout?.aborted ? "The server did not respond. Check that it is running and reachable." : describeNetworkError(), 0);
   }
   if (response.status === 403 && path !== TOKEN_SELF_PATH) dispatchEvent(new CustomEvent(FORBIDDEN_EVENT, { detail: text }));
+  if (response.status >= 500) reportFailure(text, !(options.isRead ?? !options.method));
   const isResult = response.status === options.resultStatus && response.headers.get("Content-Type")?.includes("json");
   if (!response.ok && response.status !== 404 && !isResult) throw new ApiError(describeStatus(response.status, text), response.status);
   const index = Number(response.headers.get("X-Consul-Index") ?? 0);

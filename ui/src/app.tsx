@@ -8,12 +8,14 @@ import { Dialog, Toast } from "./components/dialog";
 import { EmptyState, Notice } from "./components/primitives";
 import { Icon, type IconName, Logo } from "./components/icons";
 import { parseConsulLink } from "./consul-links";
+import { DATACENTER, useOutage } from "./datacenter";
 import { useHasLeader } from "./leader";
 import { navigate, useRoute, viewUrl } from "./router";
 import { currentToken, type Theme, updateSettings, useSettings } from "./settings";
 import { AclView } from "./views/acls";
 import { ConnectionDialog, LoginBar, LogoutButton } from "./views/connection-settings";
 import { ClusterView } from "./views/cluster";
+import { DatacenterOutage, DatacenterSwitch, fetchDatacenters } from "./views/datacenters";
 import { KeysView } from "./views/keys";
 import { LocksView } from "./views/locks";
 import { ServicesView } from "./views/services";
@@ -27,7 +29,9 @@ const VIEWS = [
 ];
 
 export function App(): JSX.Element {
-  const { view, query, path } = useRoute();
+  const route = useRoute();
+  const { view, query, path } = route;
+  const outage = useOutage();
   const settings = useSettings();
   const [isConnectionOpen, setConnectionOpen] = useState(false);
   const [isHelpOpen, setHelpOpen] = useState(false);
@@ -40,7 +44,7 @@ export function App(): JSX.Element {
   const views = VIEWS.filter((item) => item.view !== "cluster" || agentReadDeniedFor !== connectionKey);
   useEffect(() => {
     const title = VIEWS.find((item) => item.view === view)?.name ?? "Not found";
-    document.title = `${query.key ?? query.in ?? title} · Lictor`;
+    document.title = `${query.key ?? query.in ?? title}${DATACENTER && ` · ${DATACENTER}`} · Lictor`;
   }, [view, query]);
   useHotkeys(() => setHelpOpen(true));
   return (
@@ -51,20 +55,25 @@ export function App(): JSX.Element {
         <nav aria-label="Main">
           {views.map((item) => <a href={viewUrl(item.view)} aria-current={item.view === view ? "page" : undefined}>{item.name}</a>)}
         </nav>
+        <DatacenterSwitch key={`datacenters ${settings.server}`} route={route} />
         <ConnectionStatus key={connectionKey} onConnect={() => setConnectionOpen(true)} onAgentReadDenied={() => setAgentReadDeniedFor(connectionKey)} />
         {Object.keys(settings.tokens).length > 0 && <LogoutButton />}
         <ThemeToggle theme={settings.theme} />
         <button type="button" class="quiet" aria-label="Keyboard shortcuts" title="Keyboard shortcuts (?)" onClick={() => setHelpOpen(true)}>?</button>
       </header>
-      {aclStatus?.isEnabled && !aclStatus.token && <LoginBar />}
+      {!outage && aclStatus?.isEnabled && !aclStatus.token && <LoginBar />}
       <AclContext.Provider value={aclStatus}>
         <main id="main" key={connectionKey}>
-          {view === "keys" && <KeysView query={query} />}
-          {view === "locks" && <LocksView query={query} />}
-          {view === "services" && <ServicesView query={query} />}
-          {view === "cluster" && <ClusterView />}
-          {view === "access" && <AclView query={query} />}
-          {view === "missing" && <UnknownPath key={path} path={path} />}
+          {outage ? <DatacenterOutage outage={outage} route={route} /> : (
+            <>
+              {view === "keys" && <KeysView query={query} />}
+              {view === "locks" && <LocksView query={query} />}
+              {view === "services" && <ServicesView query={query} />}
+              {view === "cluster" && <ClusterView />}
+              {view === "access" && <AclView query={query} />}
+              {view === "missing" && <UnknownPath key={path} path={path} />}
+            </>
+          )}
         </main>
       </AclContext.Provider>
       {isConnectionOpen && <ConnectionDialog onClose={() => setConnectionOpen(false)} />}
@@ -74,14 +83,14 @@ export function App(): JSX.Element {
   );
 }
 
-/** Follows a link to Consul's UI. A link to another datacenter is not followed, because it refers to other data. */
+/** Follows a link to Consul's UI. Any unknown path looks like such a link, so its datacenter must be known. */
 function UnknownPath({ path }: { path: string }): JSX.Element {
   const link = parseConsulLink(path);
   const [isMissing, setMissing] = useState(link === null);
   const error = usePoll(async (signal) => {
     if (!link || isMissing) return;
-    const [datacenter] = parseJson<string[]>(await request("/v1/catalog/datacenters", { signal }));
-    if (datacenter === link.datacenter.toLowerCase()) navigate(viewUrl(link.view, link.query), "replace");
+    const [names, name] = [await fetchDatacenters(signal), link.datacenter.toLowerCase()];
+    if (names.includes(name)) navigate(viewUrl(link.view, link.query, name === names[0] ? "" : name), "replace");
     else setMissing(true);
   }, 2000, [isMissing]);
   if (isMissing) return <NotFound />;
@@ -106,8 +115,9 @@ function ConnectionStatus({ onConnect, onAgentReadDenied }: { onConnect: () => v
   const [agent, setAgent] = useState<AgentSelf>();
   const hasLeader = useHasLeader();
   const [health, setHealth] = useState<Health | null>(null);
-  /** The agent's name is needed only once, and a denied request is not repeated. */
-  const shouldFetch = useRef({ agent: true, health: true }).current;
+  const outage = useOutage();
+  /** The agent's name is needed only once, and a denied request is not repeated. It says nothing about another datacenter. */
+  const shouldFetch = useRef({ agent: !DATACENTER, health: true }).current;
   const index = useLatestIndex();
   const { server } = useSettings();
   // The leader has its own poll, because a request for the health hangs if the leader has just failed.
@@ -128,9 +138,9 @@ function ConnectionStatus({ onConnect, onAgentReadDenied }: { onConnect: () => v
       shouldFetch.health = latest !== null;
       setHealth(latest);
     }
-  }, STATUS_POLL_MS, [hasLeader]);
+  }, STATUS_POLL_MS, [hasLeader, !outage]);
   const unhealthy = health?.Servers.filter(({ Healthy }) => !Healthy).map(({ Name }) => Name) ?? [];
-  const failure = leaderError ?? (hasLeader ? healthError : NO_LEADER);
+  const failure = outage?.detail ?? leaderError ?? (hasLeader ? healthError : NO_LEADER);
   const warning = unhealthy.length > 0 && `Unhealthy ${unhealthy.length === 1 ? "server" : "servers"}: ${unhealthy.join(", ")}.`;
   const [tone, label] = failure ? (["bad", "error"] as const) : warning ? (["warn", "degraded"] as const) : (["good", "OK"] as const);
   return (
@@ -141,7 +151,7 @@ function ConnectionStatus({ onConnect, onAgentReadDenied }: { onConnect: () => v
         <span class="server-name">{agent ? `${agent.Config.NodeName} · ${agent.Config.Datacenter}` : server || location.host}</span>
         {index > 1 && <span class="index" title="Highest index seen in a response">index {index.toLocaleString("en")}</span>}
       </button>
-      {tone !== "good" && <Notice tone={tone}>{failure ?? warning}</Notice>}
+      {tone !== "good" && !outage && <Notice tone={tone}>{failure ?? warning}</Notice>}
     </>
   );
 }

@@ -1,5 +1,6 @@
 // Client for the leader and the health of the servers.
 import { ApiError, parseJson, request } from "./api";
+import { reportReachable } from "./datacenter";
 import { setHasLeader } from "./leader";
 
 export type Server = {
@@ -13,9 +14,10 @@ export type Peer = { Node: string; Address: string; Voter: boolean; Alive?: bool
 /** The timeout of a request for status. It exceeds the 7 seconds for which a server waits for a leader. */
 export const STATUS_TIMEOUT_MS = 10_000;
 
-/** Returns the address of the leader, or an empty string if there is none. Also updates `hasLeader`. */
+/** Returns the address of the leader, or an empty string if there is none. Also updates `hasLeader`, and ends an outage. */
 export async function fetchLeader(signal: AbortSignal): Promise<string> {
   const leader = parseJson<string>(await request("/v1/status/leader", { signal, timeoutMs: STATUS_TIMEOUT_MS }));
+  reportReachable();
   setHasLeader(leader !== "");
   return leader;
 }

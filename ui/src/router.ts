@@ -1,6 +1,7 @@
 // Client-side routing. The URL path selects the view and the query holds its state. Keys go in the query, because not every
 // key is valid in a path.
 import { useEffect, useState } from "preact/hooks";
+import { DATACENTER } from "./datacenter";
 
 // The first base path is derived from this script's URL, because the server can be configured to serve the UI at a path
 // other than `/ui/`.
@@ -27,16 +28,18 @@ function currentRoute(): Route {
   return { view, query: Object.fromEntries(new URLSearchParams(location.search)), path };
 }
 
-/** Returns the URL of a view. Undefined and empty query parameters are omitted. */
-export function viewUrl(view: string, query: Record<string, string | undefined> = {}): string {
-  const pairs = Object.entries(query).filter(([, value]) => value);
+/** Returns the URL of a view, by default in the page's datacenter. Undefined and empty query parameters are omitted. */
+export function viewUrl(view: string, query: Record<string, string | undefined> = {}, dc = DATACENTER): string {
+  const pairs = Object.entries({ ...query, dc }).filter(([, value]) => value);
   const text = pairs.map(([name, value]) => `${name}=${encodeURIComponent(value!).replace(/%2F/g, "/")}`).join("&");
   return BASE_PATH + view + (text && `?${text}`);
 }
 
-/** Navigates to a URL within the UI without reloading the page. */
+/** Navigates to a URL within the UI without reloading the page, unless it names another datacenter. */
 export function navigate(url: string, mode: "push" | "replace" = "push"): void {
   if (url === location.pathname + location.search) return;
+  const datacenter = new URL(url, location.href).searchParams.get("dc") ?? "";
+  if (datacenter !== DATACENTER) return location[mode === "push" ? "assign" : "replace"](url);
   history[mode === "push" ? "pushState" : "replaceState"](null, "", url);
   dispatchEvent(new PopStateEvent("popstate"));
 }

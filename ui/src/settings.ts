@@ -1,6 +1,7 @@
 // Persistent settings. The theme and the server address are in `localStorage`. ACL tokens are in `sessionStorage`, so they
 // are discarded when the tab closes.
 import { useEffect, useState } from "preact/hooks";
+import { DATACENTER } from "./datacenter";
 
 export type Theme = "system" | "light" | "dark";
 
@@ -8,7 +9,7 @@ type Settings = {
   theme: Theme;
   /** The server's origin, such as `https://b.example:8501`. Empty for the server that served the UI. */
   server: string;
-  /** ACL tokens by server, so that a token is sent only to the server for which it was entered. */
+  /** ACL tokens by `tokenKey`, so that a token is sent only to the server and the datacenter for which it was entered. */
   tokens: Record<string, string>;
 };
 
@@ -35,9 +36,19 @@ export function getSettings(): Settings {
   return settings;
 }
 
-/** Returns the ACL token for the current server, or an empty string. */
-export function currentToken(): string {
-  return settings.tokens[settings.server] ?? "";
+function tokenKey(server: string): string {
+  return DATACENTER ? `${server} ${DATACENTER}` : server;
+}
+
+/** Returns the ACL token for the page's datacenter at `server`, or an empty string. */
+export function currentToken(server = settings.server): string {
+  return settings.tokens[tokenKey(server)] ?? "";
+}
+
+/** Makes the current token that of the server's own datacenter. Call it once `?dc` is known to name that one. */
+export function adoptToken(): void {
+  const { [tokenKey(settings.server)]: secret, ...others } = settings.tokens;
+  if (secret) updateSettings({ tokens: { ...others, [settings.server]: secret } });
 }
 
 /** Applies and saves a settings change, and re-renders the components that use `useSettings`. */
@@ -54,8 +65,8 @@ export function updateSettings(update: Partial<Settings>): void {
 
 /** Switches to `server` and stores its token. An empty `secret` removes the stored token. */
 export function connect(server: string, secret: string): void {
-  const { [server]: _, ...others } = settings.tokens;
-  updateSettings({ server, tokens: secret ? { ...others, [server]: secret } : others });
+  const { [tokenKey(server)]: _, ...others } = settings.tokens;
+  updateSettings({ server, tokens: secret ? { ...others, [tokenKey(server)]: secret } : others });
 }
 
 // The Back button can restore a page from memory, with tokens that a later page in this tab has removed.

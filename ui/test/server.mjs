@@ -32,14 +32,14 @@ async function kill(child) {
 export class Server {
   /** Starts a dev-mode server and waits until it is ready. If `token` is given, all requests of this client use it. */
   static async start(name, flags = [], token = "") {
-    const server = new Server(name, await reservePorts(3), token);
+    const server = new Server(name, await reservePorts(4), token);
     await Server.#startAll([server], () => ["-dev", ...flags]);
     return server;
   }
 
   /** Starts one server for each name, and waits until they have formed a cluster. */
   static async startCluster(names, flags = [], token = "") {
-    const servers = await Promise.all(names.map(async (name) => new Server(name, await reservePorts(3), token)));
+    const servers = await Promise.all(names.map(async (name) => new Server(name, await reservePorts(4), token)));
     for (const server of servers) server.directory = await mkdtemp(join(tmpdir(), "lictor-ui-"));
     const common = ["-server", `-bootstrap-expect=${names.length}`, ...servers.map(({ joinFlag }) => joinFlag), ...flags];
     await Server.#startAll(servers, ({ directory }) => [`-data-dir=${directory}`, ...common]);
@@ -48,7 +48,7 @@ export class Server {
 
   /** Starts a client agent, and waits until it has joined `server`. */
   static async startClientAgent(name, server) {
-    const agent = new Server(name, await reservePorts(3));
+    const agent = new Server(name, await reservePorts(4));
     agent.directory = await mkdtemp(join(tmpdir(), "lictor-ui-"));
     await Server.#startAll([agent], ({ directory }) => [`-data-dir=${directory}`, server.joinFlag]);
     return agent;
@@ -72,14 +72,15 @@ export class Server {
     }
   }
 
-  constructor(name, { holder, ports: [http, server, serf] }, token = "") {
+  constructor(name, { holder, ports: [http, server, serf, wan] }, token = "") {
     this.name = name;
     this.portHolder = holder;
     this.base = `http://127.0.0.1:${http}`;
     this.headers = token ? { "X-Consul-Token": token } : {};
     this.joinFlag = `-retry-join=127.0.0.1:${serf}`;
+    this.wanJoinFlag = `-retry-join-wan=127.0.0.1:${wan}`;
     this.args = ["agent", `-node=${name}`, "-bind=127.0.0.1", "-log-level=err", "-dns-port=-1"];
-    this.args.push(`-http-port=${http}`, `-server-port=${server}`, `-serf-lan-port=${serf}`);
+    this.args.push(`-http-port=${http}`, `-server-port=${server}`, `-serf-lan-port=${serf}`, `-serf-wan-port=${wan}`);
   }
 
   /** Waits until the server's node is in the catalog, which sessions require. */

@@ -5,6 +5,7 @@ import { parseJson, request, usePoll } from "../api";
 import { fetchHealth, fetchLeader, fetchPeers, type Health, type Peer, type Server, STATUS_TIMEOUT_MS } from "../cluster-status";
 import { Chip, EmptyState, formatTime, Notice, type Tone } from "../components/primitives";
 import { Chart } from "../components/chart";
+import { DATACENTER } from "../datacenter";
 import { useHasLeader } from "../leader";
 
 type ServerVersion = { ID: string; Node: string; Version: string; Level: number };
@@ -13,9 +14,9 @@ type Versions = { Level: number; Servers: ServerVersion[] };
 type AgentSelf = { Config: { NodeName: string; Datacenter: string }; Stats: { raft?: Record<string, string>; consul: Record<string, string> } };
 type Metrics = { Gauges: { Name: string; Value: number }[] };
 
-/** The results of one poll. `health` is read while there is a leader, and `peers` while there is none. */
+/** The results of one poll. `health` is read while there is a leader, and `peers` while there is none. `agent` is null for another datacenter. */
 type Sample = {
-  time: number; health: Health | null; peers: Peer[] | null; versions: Versions | null; agent: AgentSelf; gauges: Record<string, number>; leader: string;
+  time: number; health: Health | null; peers: Peer[] | null; versions: Versions | null; agent: AgentSelf | null; gauges: Record<string, number>; leader: string;
   isHealthDenied: boolean;
 };
 
@@ -36,12 +37,13 @@ export function ClusterView(): JSX.Element {
       leader ? fetchHealth(signal, () => (isHealthDenied = true)).catch(() => null) : null,
       leader ? get<Versions>("/v1/operator/version").catch(() => null) : null,
       leader ? null : fetchPeers(signal).catch(() => null),
-      get<AgentSelf>("/v1/agent/self"),
-      get<Metrics>("/v1/agent/metrics").catch(() => ({ Gauges: [] })),
+      // These two describe the contacted agent, which belongs to no other datacenter.
+      DATACENTER ? null : get<AgentSelf>("/v1/agent/self"),
+      DATACENTER ? null : get<Metrics>("/v1/agent/metrics").catch(() => null),
     ]);
     signal.throwIfAborted();
     // Match by suffix, because gauge names start with a prefix and the host name: `consul.HOST.raft.term`.
-    const found = GAUGES.map((suffix) => [suffix, metrics.Gauges.find(({ Name }) => Name.endsWith(`.${suffix}`))?.Value] as const);
+    const found = GAUGES.map((suffix) => [suffix, metrics?.Gauges.find(({ Name }) => Name.endsWith(`.${suffix}`))?.Value] as const);
     const gauges = Object.fromEntries(found.filter(([, value]) => value !== undefined)) as Record<string, number>;
     samples.current = [...samples.current.slice(1 - SAMPLES_MAX), { time: performance.now(), health, peers, versions, agent, gauges, leader, isHealthDenied }];
     rerender((count) => count + 1);
@@ -62,12 +64,13 @@ function Overview({ sample, samples }: { sample: Sample; samples: Sample[] }): J
     ?? peers?.filter(({ Alive }) => Alive === false).map(({ Node }) => Node) ?? [];
   const outdated = versions?.Servers.filter(({ Level }) => Level < highestClusterVersion(versions)) ?? [];
   const leaderServer = health?.Servers.find((server) => server.Leader);
-  const raft = agent.Stats.raft;
+  const raft = agent?.Stats.raft;
   return (
     <>
       <header class="headline">
         <h1>{headline(sample)}</h1>
-        <p class="muted">Reported by <b>{agent.Config.NodeName}</b> in datacenter <b>{agent.Config.Datacenter}</b></p>
+        {agent ? <p class="muted">Reported by <b>{agent.Config.NodeName}</b> in datacenter <b>{agent.Config.Datacenter}</b></p>
+          : <p class="muted">Datacenter <b>{DATACENTER}</b>. For its term, indexes, counts and memory usage, open the UI of one of its servers.</p>}
       </header>
       {down.length > 0 && <Notice tone="bad">Down or unreachable: <b>{down.join(", ")}</b>.</Notice>}
       {sample.isHealthDenied && <Notice>Server health requires a token with <code>operator:read</code>.</Notice>}
@@ -194,7 +197,7 @@ function Charts({ samples }: { samples: Sample[] }): JSX.Element {
   const gauge = (name: string) => samples.map(({ gauges }) => gauges[name] ?? null);
   const rate = samples.map((sample, i) => {
     const previous = samples[i - 1];
-    const [before, after] = [previous?.agent.Stats.raft, sample.agent.Stats.raft];
+    const [before, after] = [previous?.agent?.Stats.raft, sample.agent?.Stats.raft];
     if (!previous || !before || !after) return null;
     const committed = Number(after.commit_index) - Number(before.commit_index);
     return Math.max(0, (committed * 1000) / (sample.time - previous.time));
@@ -212,7 +215,7 @@ function Charts({ samples }: { samples: Sample[] }): JSX.Element {
   const lags = followerSeries(lag);
   const contacts = followerSeries(({ LastContact }) => parseDurationMs(LastContact));
   const memory = gauge("runtime.alloc_bytes").map((bytes) => bytes && bytes / 1024 / 1024);
-  const isServer = last.agent.Stats.raft !== undefined;
+  const isServer = last.agent?.Stats.raft !== undefined;
   const mib = (value: number) => `${value.toFixed(0)} MiB`;
   const formatRounded = (value: number) => formatNumber(Math.round(value));
   const chartProps = { span: SAMPLES_MAX, format: formatRounded };

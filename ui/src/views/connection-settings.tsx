@@ -4,6 +4,7 @@ import { useState } from "preact/hooks";
 import { isTokenUnknown } from "../acl";
 import { Field, formatCount, Notice } from "../components/primitives";
 import { ConfirmDialog, Dialog, showToast } from "../components/dialog";
+import { DATACENTER } from "../datacenter";
 import { connect, currentToken, getSettings, updateSettings } from "../settings";
 import { drafts } from "./unsaved-edits";
 
@@ -27,7 +28,7 @@ export function ConnectionDialog({ onClose }: { onClose: () => void }): JSX.Elem
   const onServerInput = (text: string) => {
     setServer(text);
     const origin = parseOrigin(text);
-    if (origin !== null) setSecret(getSettings().tokens[origin] ?? "");
+    if (origin !== null) setSecret(currentToken(origin));
   };
   const submit = async (event: Event) => {
     event.preventDefault();
@@ -38,7 +39,8 @@ export function ConnectionDialog({ onClose }: { onClose: () => void }): JSX.Elem
       const headers: Record<string, string> = secret ? { "X-Consul-Token": secret } : {};
       const response = await fetch(`${target}/v1/status/leader`, { cache: "no-store" });
       const hasLeader = (await response.text()).trim() !== '""';
-      const tokenResponse = secret ? await fetch(`${target}/v1/acl/token/self${hasLeader ? "" : "?stale"}`, { headers, cache: "no-store" }) : response;
+      const query = new URLSearchParams({ ...(hasLeader ? {} : { stale: "" }), ...(DATACENTER ? { dc: DATACENTER } : {}) });
+      const tokenResponse = secret ? await fetch(`${target}/v1/acl/token/self?${query}`, { headers, cache: "no-store" }) : response;
       if (tokenResponse.status === 403) return setError("ACL token not found. It may have expired or been deleted.");
       if (!response.ok) return setError(`Request failed with HTTP status ${response.status}. Check that the address belongs to a Lictor server.`);
     } catch {
@@ -57,7 +59,7 @@ export function ConnectionDialog({ onClose }: { onClose: () => void }): JSX.Elem
             <input {...ids} type="text" inputMode="url" placeholder={location.origin} value={server} autocomplete="off" spellcheck={false}
               onInput={(event) => onServerInput(event.currentTarget.value)} />
           )} />
-        <Field name="ACL token" hint="The token is stored until you close this tab, and is sent only to this server."
+        <Field name="ACL token" hint={`The token is stored until you close this tab, and is sent only to this server${DATACENTER && `, for datacenter ${DATACENTER}`}.`}
           input={(ids) => (
             <input {...ids} type="password" value={secret} autocomplete="off" onInput={(event) => setSecret(event.currentTarget.value.trim())} />
           )} />
@@ -108,7 +110,7 @@ export function LoginBar(): JSX.Element {
   };
   return (
     <form class="login" onSubmit={submit}>
-      <label for="token">{isUnknown ? "ACL token not found. It may have expired or been deleted." : "ACLs are enabled. Log in with a token."}</label>
+      <label for="token">{isUnknown ? "ACL token not found. It may have expired or been deleted." : `ACLs are enabled. Log in with a token${DATACENTER && ` of datacenter ${DATACENTER}`}.`}</label>
       <input id="token" type="password" placeholder="ACL token" value={secret} autocomplete="off" onInput={(event) => setSecret(event.currentTarget.value.trim())} />
       <button class="primary" disabled={isBusy || (!secret && !isUnknown)}>{secret || !isUnknown ? "Log in" : "Continue without a token"}</button>
       {isRejected && <Notice tone="bad">ACL token not found. Check that you entered its SecretID correctly.</Notice>}

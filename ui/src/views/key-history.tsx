@@ -3,6 +3,7 @@ import type { JSX } from "preact";
 import { useContext, useEffect, useState } from "preact/hooks";
 import { AclContext } from "../acl";
 import { errorMessage } from "../api";
+import { DATACENTER_FLAG } from "../datacenter";
 import { ConfirmDialog, showToast } from "../components/dialog";
 import { EmptyList } from "../components/empty-list";
 import { Icon } from "../components/icons";
@@ -26,7 +27,7 @@ function NoRule({ subject, prefix }: { subject: string; prefix: string }): JSX.E
       {/* The server does not report that it has hidden a rule. */}
       {hasAcls && subject === "prefix" && <p>ACLs may be hiding a rule, if you may not read its prefix.</p>}
       <p>To retain earlier versions from now on, run:</p>
-      <pre>lictor kv retention set -max-age=24h {/^[\w./][\w./-]*$/.test(prefix) ? prefix : "PREFIX"}</pre>
+      <pre>lictor kv retention set{DATACENTER_FLAG} -max-age=24h {/^[\w./][\w./-]*$/.test(prefix) ? prefix : "PREFIX"}</pre>
     </EmptyState>
   );
 }

@@ -3,6 +3,7 @@ import type { JSX } from "preact";
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import { usePermissions } from "../acl";
 import { useWatch } from "../api";
+import { DATACENTER_FLAG } from "../datacenter";
 import { formatSize, preview, valueKind } from "../value-encoding";
 import * as kv from "../kv";
 import type { Entry } from "../kv";
@@ -98,7 +99,7 @@ export function KeysView({ query }: { query: Record<string, string> }): JSX.Elem
           : <NoKeys prefix={prefix} filter={filter} isSearching={isSearching} isFiltered={listed.isFiltered || search.matches?.isFiltered} />)}
         <p class="footer">
           {showsDeleted
-            ? <span>To restore many keys at once, use <code>lictor kv rollback</code>.</span>
+            ? <span>To restore many keys at once, use <code>lictor kv rollback{DATACENTER_FLAG}</code>.</span>
             : <span aria-live="polite">{listed.data && summary}</span>}
           <a href={viewUrl("keys", { in: prefix, deleted: showsDeleted ? "" : "1" })}>Show {showsDeleted ? "existing" : "deleted"} keys</a>
         </p>
@@ -167,7 +168,7 @@ function NoKeys({ prefix, filter, isSearching, isFiltered }: { prefix: string; f
   return (
     <EmptyList title="No keys" isFiltered={isFiltered}>
       <p>Create a key with <b>New key</b>, or from the command line:</p>
-      <pre>lictor kv put greeting hello</pre>
+      <pre>lictor kv put{DATACENTER_FLAG} greeting hello</pre>
     </EmptyList>
   );
 }

@@ -3,6 +3,7 @@ import type { JSX } from "preact";
 import { useMemo, useRef, useState } from "preact/hooks";
 import { usePermissions } from "../acl";
 import type { WatchResult } from "../api";
+import { DATACENTER, DATACENTER_FLAG } from "../datacenter";
 import { Chip, CopyButton, Detail, EmptyState, formatCount, Notice, shortId } from "../components/primitives";
 import { ConfirmDialog, showToast } from "../components/dialog";
 import { EmptyList } from "../components/empty-list";
@@ -149,7 +150,7 @@ function NoLocks({ locks: { data, isFiltered }, hasSessions, filter }: { locks: 
   return (
     <EmptyList title="No locks" isFiltered={isFiltered}>
       <p>{hasSessions ? "No session currently holds a lock." : "To run a command while holding a lock:"}</p>
-      {!hasSessions && <pre>lictor lock my/lock ./job</pre>}
+      {!hasSessions && <pre>lictor lock{DATACENTER_FLAG} my/lock ./job</pre>}
     </EmptyList>
   );
 }
@@ -160,7 +161,7 @@ function NoFairLocks({ entries: { data, isFiltered }, filter }: { entries: Watch
   return (
     <EmptyList title="No fair locks" isFiltered={isFiltered}>
       <p>A fair lock is granted in request order. To acquire one:</p>
-      <pre>curl -X POST '{location.origin}/mod/v2/lock/deploys?ttl=60'</pre>
+      <pre>curl -X POST '{location.origin}/mod/v2/lock/deploys?ttl=60{DATACENTER && `&dc=${DATACENTER}`}'</pre>
     </EmptyList>
   );
 }

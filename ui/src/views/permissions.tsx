@@ -3,6 +3,7 @@ import type { JSX } from "preact";
 import { useContext, useEffect, useState } from "preact/hooks";
 import { AclContext } from "../acl";
 import { errorMessage, parseJson, request } from "../api";
+import { DATACENTER_FLAG } from "../datacenter";
 import type { Link } from "../acl-objects";
 import { Chip, Field, Notice, useAction } from "../components/primitives";
 import { viewUrl } from "../router";
@@ -36,7 +37,7 @@ export function Permissions({ accessor, canReadPolicies }: { accessor?: string; 
       <header class="headline">
         <h1>Permissions of {subject}</h1>
         {(accessor || token) && <p class="muted">{!accessor && token?.Description && <>{token.Description}, </>}<code>{accessor ?? token?.AccessorID}</code></p>}
-        {!accessor && !token && <p class="muted">If the ACL system has not been bootstrapped, run <code>lictor acl bootstrap</code> to create the first token.</p>}
+        {!accessor && !token && <p class="muted">If the ACL system has not been bootstrapped, run <code>lictor acl bootstrap{DATACENTER_FLAG}</code> to create the first token.</p>}
       </header>
       <PermissionCheck accessor={accessor} canReadPolicies={canReadPolicies} />
       {error && <Notice tone="bad">{error}</Notice>}

@@ -13,6 +13,7 @@ use hyper::{Method, StatusCode};
 use lictor_proto::Sha256;
 
 use crate::request::context::ParsedHeaders;
+use crate::request::query_string::Query;
 use crate::response::compress::gzip;
 use crate::response::reply::Reply;
 
@@ -124,14 +125,19 @@ pub(crate) fn serve(
     headers: &HeaderMap,
 ) -> Option<Reply> {
     let ui_path = home.unwrap_or(DEFAULT_UI_PATH);
+    // Without `?dc`, a link to another datacenter would open this one.
+    let with_datacenter = |home: &str| match query.filter(|query| Query::new(query.as_bytes()).has("dc")) {
+        Some(query) => format!("{home}?{query}"),
+        None => home.to_owned(),
+    };
     if path == b"/" {
-        return Some(redirect(StatusCode::MOVED_PERMANENTLY, ui_path));
+        return Some(redirect(StatusCode::MOVED_PERMANENTLY, &with_datacenter(ui_path)));
     }
     let home = [ui_path, DASHBOARD_PATH]
         .into_iter()
         .find(|home| path.starts_with(&home.as_bytes()[..home.len() - 1]))?;
     let rest = match path[home.len() - 1..].split_first() {
-        None => return Some(redirect(StatusCode::FOUND, home)),
+        None => return Some(redirect(StatusCode::FOUND, &with_datacenter(home))),
         Some((b'/', rest)) => rest,
         Some(_) => return None,
     };

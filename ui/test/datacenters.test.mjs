@@ -1,0 +1,197 @@
+// Browser tests of the datacenter switch.
+import assert from "node:assert/strict";
+import { mkdirSync } from "node:fs";
+import { after, afterEach, before, beforeEach, test } from "node:test";
+import { accessibilityViolations } from "./accessibility.mjs";
+import { freshPage, launch, waitUntil } from "./browser.mjs";
+import { Server } from "./server.mjs";
+
+const SCREENSHOT_DIR = process.env.LICTOR_SHOTS;
+let browser, servers, local, remote, page, errors, requests;
+
+before(async () => {
+  browser = await launch();
+});
+
+after(() => browser?.close());
+
+beforeEach(async () => {
+  servers = [];
+  ({ page, errors, requests } = await freshPage(browser));
+});
+
+afterEach(async () => {
+  await page.context().close();
+  await Promise.all(servers.map((server) => server.stop()));
+  assert.deepEqual(errors, []);
+});
+
+const waitForText = (text) => page.getByText(text).first().waitFor();
+const link = (name) => page.getByRole("link", { name, exact: true });
+const button = (name, scope = page) => scope.getByRole("button", { name, exact: true });
+const datacenterSwitch = () => page.getByRole("combobox", { name: "Datacenter" });
+
+/** Starts `dc1` and `dc2` with one server each. With `tokens`, each has ACLs and its own management token. */
+async function federate(tokens = []) {
+  const acl = (token) => (token ? [`-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "${token}" } }`] : []);
+  servers.push(...([local] = await Server.startCluster(["near"], acl(tokens[0]), tokens[0])));
+  servers.push(...([remote] = await Server.startCluster(["far"], ["-datacenter=dc2", local.wanJoinFlag, ...acl(tokens[1])], tokens[1])));
+  await waitUntil(async () => (await local.request("GET", "/v1/status/leader?dc=dc2")).startsWith('"127.'));
+  await local.put("app/color", "local blue");
+  await remote.put("app/color", "remote red");
+}
+
+/** Checks the page's accessibility and width on a desktop and on a phone. */
+async function checkAppearance(name) {
+  for (const [suffix, width] of [["-phone", 360], ["", 1280]]) {
+    await page.setViewportSize({ width, height: 700 });
+    assert.deepEqual(await accessibilityViolations(page), []);
+    assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} is wider than ${width} pixels`);
+    if (!SCREENSHOT_DIR) continue;
+    mkdirSync(SCREENSHOT_DIR, { recursive: true });
+    await page.screenshot({ path: `${SCREENSHOT_DIR}/datacenter-${name}${suffix}.png` });
+  }
+}
+
+test("a single datacenter has no switch, and an unknown one is an error with a way back", async () => {
+  servers.push((local = await Server.start("near")));
+  await local.put("only-here", "");
+
+  await page.goto(`${local.base}/ui/keys?dc=nowhere`);
+  await waitForText("Datacenter nowhere is unknown");
+  assert.equal(await page.getByRole("alert").count(), 1);
+  await checkAppearance("unknown");
+  await link("Open the local datacenter").click();
+
+  await link("only-here").waitFor();
+  await page.waitForResponse(/catalog\/datacenters/);
+  assert.equal(await datacenterSwitch().count(), 0);
+});
+
+test("links, a reload and the Back button keep the datacenter", async () => {
+  await federate();
+  await page.goto(`${local.base}/ui/keys?in=app/`);
+  await waitForText("local blue");
+  await checkAppearance("local");
+
+  await datacenterSwitch().selectOption("dc2");
+  await waitForText("remote red");
+  await checkAppearance("keys");
+  await link("Cluster").click();
+  await page.getByRole("row").filter({ hasText: "far" }).waitFor();
+  await page.reload();
+  await page.getByRole("row").filter({ hasText: "far" }).waitFor();
+  assert.equal(await page.getByText(/Reported by|Commit index|Memory usage of/).count(), 0);
+  await checkAppearance("cluster");
+  await page.goBack();
+  await waitForText("remote red");
+  await page.goBack();
+  await waitForText("local blue");
+  await waitUntil(async () => (await datacenterSwitch().inputValue()) === "");
+
+  for (const path of ["/ui/dc2/kv/app/", "/?in=app/&dc=dc2", "/ui?in=app/&dc=dc2"]) {
+    await page.goto(local.base + path);
+    await waitForText("remote red");
+  }
+  await page.goto(`${local.base}/ui/keys?in=app/&dc=dc1`);
+  await page.waitForURL((url) => !url.searchParams.has("dc"));
+  await waitForText("local blue");
+});
+
+test("every request of every view goes to the chosen datacenter", async () => {
+  await federate();
+  await remote.request("PUT", "/v1/kv-retention/app/", '{"MaxAge":"1h"}');
+  const { ID } = JSON.parse(await local.request("PUT", "/v1/session/create?dc=dc2", '{"Name":"visitor","TTL":"1h"}'));
+  await remote.put("job", "", `?acquire=${ID}`);
+  const localKeys = await local.request("GET", "/v1/kv/?recurse");
+
+  await page.goto(`${local.base}/ui/keys?key=app/color&dc=dc2`);
+  await button("Edit").click();
+  await page.getByLabel("Value", { exact: true }).fill("remote green");
+  await button("Save").click();
+  await waitUntil(async () => String(await remote.value("app/color")) === "remote green");
+  await remote.put("app/color", "remote yellow");
+  await waitForText("remote yellow");
+  await link("History").click();
+  await waitUntil(() => requests.some((url) => url.includes("history=&")));
+  await link("Locks").click();
+  await link("visitor").click();
+  await page.locator(".side-pane").getByText("near.dc1").waitFor();
+  assert.equal(await page.getByRole("link", { name: "near.dc1" }).count(), 0, "a nodeless session has no node to link to");
+  await waitUntil(() => requests.some((url) => url.includes("/v1/locks/times")));
+  await checkAppearance("session");
+  await page.locator(".side-pane").getByRole("button", { name: /Invalidate/ }).click();
+  await page.getByRole("dialog").getByRole("button", { name: /Invalidate/ }).click();
+  await waitUntil(async () => (await remote.request("GET", "/v1/session/list")).trim() === "[]");
+  await link("Services").click();
+  await link("Nodes").click();
+  await link("far").waitFor();
+  await link("Cluster").click();
+  await waitForText("The only server is healthy.");
+  await link("ACLs").click();
+  await waitForText("ACLs are disabled");
+
+  const calls = requests.map((url) => new URL(url)).filter(({ pathname }) => pathname.startsWith("/v1/"));
+  const localPaths = calls.filter(({ searchParams }) => searchParams.get("dc") !== "dc2").map(({ pathname }) => pathname);
+  assert.deepEqual([...new Set(localPaths)], ["/v1/catalog/datacenters"]);
+  assert.ok(calls.some(({ pathname }) => pathname === "/v1/txn"));
+  assert.equal(await local.request("GET", "/v1/kv/?recurse"), localKeys);
+});
+
+test("an unreachable datacenter is one error, and the page returns with its unsaved edit", async () => {
+  await federate();
+  await page.goto(`${local.base}/ui/keys?key=app/color&dc=dc2`);
+  await button("Edit").click();
+  await page.getByLabel("Value", { exact: true }).fill("unsaved");
+
+  await remote.crash();
+  await waitForText("Datacenter dc2 is unreachable");
+  await page.locator(".connection.bad").waitFor();
+  assert.equal(await page.getByRole("alert").count(), 1);
+  await checkAppearance("unreachable");
+  await Server.restart(servers);
+  await waitUntil(async () => (await page.getByLabel("Value", { exact: true }).inputValue()) === "unsaved");
+  await button("Save").click();
+  await waitUntil(async () => String(await remote.value("app/color")) === "unsaved");
+
+  await button("Edit").click();
+  await page.getByLabel("Value", { exact: true }).fill("lost");
+  await page.route(/cas=/, (route) => remote.crash().then(() => route.continue()));
+  await button("Save").click();
+  await waitForText("Your last change was not confirmed.");
+  page.on("dialog", (dialog) => dialog.accept());
+  for (const view of ["keys?in=app/&", "locks?", "services?", "cluster?", "access?", "keys?in=app/&"]) {
+    await page.goto(`${local.base}/ui/${view}dc=dc2`);
+    await waitForText("Datacenter dc2 is unreachable");
+    assert.equal(await page.getByRole("alert").count(), 1, view);
+  }
+  await datacenterSwitch().selectOption("");
+  await waitForText("local blue");
+});
+
+test("each datacenter has its own token", async () => {
+  const tokens = ["11111111-1111-4111-8111-111111111111", "22222222-2222-4222-8222-222222222222"];
+  await federate(tokens);
+  const sent = new Set();
+  page.on("request", (request) => {
+    const token = request.headers()["x-consul-token"];
+    if (token) sent.add(`${new URL(request.url()).searchParams.get("dc")} ${token}`);
+  });
+  const logIn = async (token) => {
+    await page.getByPlaceholder("ACL token").fill(token);
+    await button("Log in").click();
+  };
+  await page.goto(`${local.base}/ui/keys?in=app/`);
+  await logIn(tokens[0]);
+  await waitForText("local blue");
+
+  await datacenterSwitch().selectOption("dc2");
+  await waitForText("Log in with a token of datacenter dc2.");
+  await logIn(tokens[1]);
+  await waitForText("remote red");
+  await checkAppearance("logged-in");
+  await datacenterSwitch().selectOption("");
+
+  await waitForText("local blue");
+  assert.deepEqual([...sent], [`null ${tokens[0]}`, `dc2 ${tokens[1]}`]);
+});
