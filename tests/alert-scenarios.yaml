@@ -179,3 +179,21 @@ tests:
         exp_samples:
           - {labels: '{alertname="LictorBackupLogStale", job="stale"}', value: 1}
           - {labels: '{alertname="LictorBackupLogStale", job="restarted"}', value: 1}
+
+  - name: one datacenter is cut off, one only from one server, one for a moment, and one is cut off and then retired
+    interval: 30s
+    input_series:
+      - {series: 'lictor_raft_has_leader{job="kv", instance="a"}', values: 1x40}
+      - {series: 'lictor_datacenter_reachable{job="kv", instance="a", destination="cut"}', values: 0x40}
+      - {series: 'lictor_datacenter_reachable{job="kv", instance="b", destination="cut"}', values: 0x40}
+      - {series: 'lictor_datacenter_reachable{job="kv", instance="a", destination="partly"}', values: 1x40}
+      - {series: 'lictor_datacenter_reachable{job="kv", instance="b", destination="partly"}', values: 0x40}
+      - {series: 'lictor_datacenter_reachable{job="kv", instance="a", destination="brief"}', values: 1x18 0 0 1x19}
+      - {series: 'lictor_datacenter_reachable{job="kv", instance="a", destination="retired"}', values: 0x17 stale}
+      - {series: 'lictor_datacenter_reachable{job="kv", instance="a", destination="healthy"}', values: 1x40}
+    promql_expr_test:
+      - expr: count by (alertname, job, destination) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="LictorDatacenterUnreachable", job="kv", destination="cut"}', value: 1}
+          - {labels: '{alertname="LictorDatacenterUnreachable", job="kv", destination="partly"}', value: 1}

@@ -31,6 +31,13 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "The server {{ $labels.instance }} has no leader."}
 
+      # One server that cannot reach a datacenter is enough to fail a part of the requests.
+      - alert: LictorDatacenterUnreachable
+        expr: min by (job, destination) (lictor_datacenter_reachable) == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "Requests for datacenter {{ $labels.destination }} fail, because a server cannot reach it."}
+
       - alert: LictorFrequentLeaderChanges
         expr: increase(lictor_raft_leader_changes_total[15m]) > 3
         labels: {severity: warning}
