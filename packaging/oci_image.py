@@ -62,7 +62,7 @@ def image_config(architecture, version, created, diff_id):
             "Entrypoint": ["/usr/local/bin/docker-entrypoint.sh"],
             "Cmd": ["agent", "-dev", "-client=0.0.0.0"],
             "Env": ["PATH=/usr/local/bin:/usr/bin"],
-            "ExposedPorts": {"8300/tcp": {}, "8301/tcp": {}, "8500/tcp": {}, "8600/tcp": {}, "8600/udp": {}},
+            "ExposedPorts": {"8300/tcp": {}, "8301/tcp": {}, "8302/tcp": {}, "8500/tcp": {}, "8600/tcp": {}, "8600/udp": {}},
             "Volumes": {f"/{DATA_DIR}": {}, f"/{CONSUL_DATA_DIR}": {}},
             "WorkingDir": f"/{DATA_DIR}",
             "StopSignal": "SIGTERM",

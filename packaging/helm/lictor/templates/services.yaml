@@ -55,3 +55,4 @@ spec:
     - {{ $api }}
     - {name: server, port: 8300, targetPort: server}
     - {name: join, port: 8301, targetPort: join}
+    - {name: wan, port: 8302, targetPort: wan}

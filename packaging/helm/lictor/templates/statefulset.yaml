@@ -85,6 +85,7 @@ spec:
             - {name: {{ $scheme }}, containerPort: {{ include "lictor.port" . }}}
             - {name: server, containerPort: 8300}
             - {name: join, containerPort: 8301}
+            - {name: wan, containerPort: 8302}
             - {name: dns-tcp, containerPort: 8600}
             - {name: dns-udp, containerPort: 8600, protocol: UDP}
           # Allows ten minutes to load a large state. No probe needs an ACL token.
