@@ -40,7 +40,7 @@ pub(crate) mod watch;
 use std::fmt::Display;
 use std::io::{self, BufWriter, Read, Write};
 
-use lictor_client::{Client, ClientError, Endpoint, os_error};
+use lictor_client::{ApiRequest, Client, ClientError, Endpoint, os_error};
 use lictor_config::DefinitionValidators;
 
 use crate::args::connection::ClientArgs;
@@ -119,6 +119,19 @@ impl Ui<'_> {
         Client::new(endpoint).map_err(connect_failed)
     }
 
+    /// Like [`Self::client`], for a command whose endpoints ignore `?dc`. Fails if `-datacenter` names another datacenter
+    /// than the agent's, because the command would act on the wrong one.
+    pub(crate) async fn local_client(&mut self, args: &ClientArgs) -> Result<Client, CommandError> {
+        let mut client = self.client(args)?;
+        match other_datacenter(&mut client, args).await? {
+            None => Ok(client),
+            Some(name) => Err(CommandError(format!(
+                "This command cannot be forwarded to datacenter {name}. Remove -datacenter, and set -http-addr to an \
+                 agent in {name}."
+            ))),
+        }
+    }
+
     /// Reads a data argument that is a literal, `@FILE`, or `-` for standard input.
     pub(crate) fn read_data_arg(&mut self, argument: &str) -> Result<Vec<u8>, CommandError> {
         let mut bytes = Vec::new();
@@ -136,6 +149,27 @@ impl Ui<'_> {
             None => Ok(argument.as_bytes().to_vec()),
         }
     }
+}
+
+/// Returns the value of `-datacenter`, unless that is the agent's own datacenter.
+pub(crate) async fn other_datacenter<'a>(
+    client: &mut Client,
+    args: &'a ClientArgs,
+) -> Result<Option<&'a str>, CommandError> {
+    let Some(name) = args.datacenter.as_deref().filter(|name| !name.is_empty()) else {
+        return Ok(None);
+    };
+    // Only this endpoint names the agent's datacenter without a token, but at a client agent it needs a server.
+    let listed: Result<Vec<String>, _> = client.fetch(ApiRequest::get("catalog/datacenters")).await;
+    let own = match listed {
+        Ok(names) => names.into_iter().next(),
+        Err(error) => {
+            let agent: Result<serde_json::Value, _> = client.fetch(ApiRequest::get("agent/self")).await;
+            let agent = agent.map_err(|_| query_failed(error))?;
+            agent["Config"]["Datacenter"].as_str().map(str::to_owned)
+        }
+    };
+    Ok((own.as_deref() != Some(name)).then_some(name))
 }
 
 #[expect(

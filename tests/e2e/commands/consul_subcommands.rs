@@ -228,39 +228,38 @@ fn members_wan_lists_servers_with_datacenter() -> Result<()> {
 }
 
 #[test]
-fn wan_join_fails_and_its_setting_causes_a_warning() -> Result<()> {
+fn wan_flag_joins_lists_and_removes_another_datacenter() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return lictor_tests::skip("Consul federates datacenters");
+        return lictor_tests::skip("Consul takes long to notice a failed datacenter");
     }
-    let start = |hcl: &str| {
+    let start = |name: &str| {
         lictor_tests::Server::start_with(lictor_tests::ServerOptions {
-            hcl: hcl.to_owned(),
+            hcl: format!("datacenter = \"{name}\"\nacl {{ enabled = false }}"),
             ..lictor_tests::ServerOptions::default()
         })
     };
-    let far = start(r#"datacenter = "dc2""#)?;
-    let address = format!("127.0.0.1:{}", far.node_config().server_port);
-    let setting = format!(r#"retry_join_wan = ["{address}"]"#);
-    let near = start(&setting)?;
-    let file = near.temp_dir().join("wan.hcl");
-    std::fs::write(&file, format!(r#"data_dir = "data" {setting}"#))?;
+    let (near, mut far) = (start("dc1")?, start("dc2")?);
+    let (cli, member) = (lictor_tests::Cli::lictor(&near)?, format!("{}.dc2", far.node()));
+    let timeout = std::time::Duration::from_secs(60);
 
-    let http = format!("-http-addr={}", near.http_addr());
-    let joined = lictor_tests::run_binary(&["join", &http, "-wan", &address])?;
-    let validated = lictor_tests::run_binary(&["validate", &file.display().to_string()])?;
+    // A server refuses to federate until its cluster version has risen.
+    let join = ["join", "-wan", &lictor_tests::wan_address(far.node_config())];
+    lictor_tests::wait_until("the join", timeout, || cli.output(&join).map(Some))?;
+    assert_eq!(cli.output(&["catalog", "datacenters"])?, "dc1\ndc2\n");
 
-    let stderr = |output: &std::process::Output| String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!joined.status.success(), "{joined:?}");
-    assert!(
-        stderr(&joined).contains("WAN federation is not supported"),
-        "{joined:?}"
-    );
-    assert!(validated.status.success(), "{validated:?}");
-    for text in [stderr(&validated), near.log()] {
-        assert!(text.contains("retry_join_wan has no effect"), "{text}");
-    }
-    let members = near.get("/v1/agent/members?wan=1")?.json()?;
-    assert_eq!(members.as_array().map(Vec::len), Some(1), "{members}");
+    far.kill()?;
+    let is_listed = |status| {
+        cli.output(&["members", "-wan", status])
+            .map(|list| list.contains(&member))
+    };
+    lictor_tests::wait_until("the failure", timeout, || {
+        Ok(is_listed("-status=failed")?.then_some(()))
+    })?;
+    cli.output(&["force-leave", "-wan", &member])?;
+    assert!(is_listed("-status=left")?);
+    assert_eq!(cli.output(&["catalog", "datacenters"])?, "dc1\n");
+    cli.output(&["force-leave", "-wan", "-prune", &member])?;
+    assert!(!is_listed("-status=.*")?);
     Ok(())
 }
 

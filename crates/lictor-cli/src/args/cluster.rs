@@ -25,7 +25,7 @@ pub(crate) struct MembersArgs {
     /// Print only the members whose status matches this regular expression. Exits with code 2 if none match.
     #[arg(long, value_name = "REGEX", default_value = ".*", hide_default_value = true)]
     pub(crate) status: String,
-    /// Print only the servers, named NODE.DATACENTER. Other datacenters are not listed.
+    /// Print the servers of all datacenters, named NODE.DATACENTER. The agent must be a server.
     #[arg(long)]
     pub(crate) wan: Option<bool>,
     /// Positional arguments, which are ignored, as in Consul.
@@ -40,7 +40,7 @@ pub(crate) struct JoinArgs {
     /// Addresses of servers to join.
     #[arg(value_name = "ADDRESS")]
     pub(crate) addresses: Vec<String>,
-    /// Always fails, because Lictor does not federate datacenters.
+    /// Federate with the datacenter of these servers. The default port is 8302. The agent must be a server.
     #[arg(long)]
     pub(crate) wan: Option<bool>,
     #[command(flatten)]
@@ -64,8 +64,8 @@ pub(crate) struct ForceLeaveArgs {
     /// Also remove the member from the member list immediately.
     #[arg(long)]
     pub(crate) prune: Option<bool>,
-    /// Accepted for compatibility with Consul and ignored.
-    #[arg(long, hide = true)]
+    /// Remove a server of another datacenter, named NODE.DATACENTER.
+    #[arg(long)]
     pub(crate) wan: Option<bool>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,

@@ -36,7 +36,7 @@ pub(crate) struct ClientArgs {
     /// Server name to verify the agent's TLS certificate against.
     #[arg(long, value_name = "NAME")]
     pub(crate) tls_server_name: Option<String>,
-    /// Datacenter to query. Default: the agent's datacenter.
+    /// Datacenter to query. Default: the agent's datacenter. Commands that act on the agent itself reject any other.
     #[arg(long, value_name = "NAME")]
     pub(crate) datacenter: Option<String>,
     /// Allow any server to respond to reads, even if its data is stale.

@@ -27,6 +27,9 @@ pub(crate) struct InitArgs {
     /// Validity period of the servers' certificates, in days.
     #[arg(long, default_value_t = 365)]
     pub(crate) days: u32,
+    /// Output directory of an earlier `lictor init`. The new datacenter shares its CA and cluster key, and joins its servers.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) federate_with: Option<PathBuf>,
     /// Generate configurations that run all servers on this host, each directly from its generated directory.
     #[arg(long)]
     pub(crate) in_place: Option<bool>,

@@ -84,7 +84,8 @@ async fn set_agent_token(args: &AgentTokenArgs, ui: &mut Ui<'_>) -> CommandResul
     };
     let body = serde_json::json!({ "Token": read_text_arg(&args.secret, ui)?.trim() });
     let response = ui
-        .client(&args.client)?
+        .local_client(&args.client)
+        .await?
         .send(ApiRequest::put(&path, body.to_string()))
         .await;
     response.map_err(|error| CommandError(format!("Failed to set ACL token {token_kind:?}: {error}")))?;

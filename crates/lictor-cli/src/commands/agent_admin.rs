@@ -20,7 +20,7 @@ pub(crate) async fn info(args: &InfoArgs, ui: &mut Ui<'_>) -> CommandResult {
     let is_json = args.report.format == OutputFormat::Json;
     let explain = (is_json || args.lictor_version == Some(true)).then_some("");
     let request = ApiRequest::get("agent/self").with_optional("explain", explain);
-    let agent_info: Result<AgentSelf, _> = ui.client(&args.report.client)?.fetch(request).await;
+    let agent_info: Result<AgentSelf, _> = ui.local_client(&args.report.client).await?.fetch(request).await;
     let agent_info = agent_info.map_err(|error| CommandError(format!("Error querying agent: {error}")))?;
     if is_json {
         return print_json(ui, &agent_info.stats);
@@ -35,7 +35,7 @@ pub(crate) async fn info(args: &InfoArgs, ui: &mut Ui<'_>) -> CommandResult {
 }
 
 pub(crate) async fn reload(args: &ReloadArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.client(&args.client)?;
+    let mut client = ui.local_client(&args.client).await?;
     let reloaded = client.send(ApiRequest::put("agent/reload", "")).await;
     let response = reloaded.map_err(|error| CommandError(format!("Error reloading: {error}")))?;
     ui.line("Configuration reload triggered")?;

@@ -58,6 +58,10 @@ async fn datacenters(args: &DatacentersArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
     let found: Result<Vec<String>, _> = client.fetch(ApiRequest::get("catalog/datacenters")).await;
     let names = found.map_err(|error| CommandError(format!("Error listing datacenters: {error}")))?;
+    let named = args.client.datacenter.as_ref().filter(|name| !name.is_empty());
+    if named.is_some_and(|name| names.first() != Some(name)) {
+        ui.warn("Warning: -datacenter has no effect. These are the datacenters that the agent's own datacenter knows.")?;
+    }
     if args.format == OutputFormat::Json {
         return print_json(ui, &names);
     }

@@ -56,7 +56,7 @@ struct AgentSelfConfig {
 
 pub(crate) async fn run(args: DebugArgs, ui: &mut Ui<'_>) -> CommandResult {
     let targets = validate_args(&args).map_err(|reason| CommandError(format!("==> {reason}")))?;
-    let mut client = ui.client(&args.client)?;
+    let mut client = ui.local_client(&args.client).await?;
     let agent_info: AgentSelf = client
         .fetch(ApiRequest::get("agent/self"))
         .await

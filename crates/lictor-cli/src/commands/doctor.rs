@@ -3,6 +3,7 @@
 
 mod cluster_checks;
 mod config_file_checks;
+mod datacenter_checks;
 mod member_checks;
 mod repair_checks;
 mod value_checks;
@@ -12,7 +13,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use lictor_peer::Weakness;
 use serde::Serialize;
 
-use super::{ExitCodeResult, Ui, print_json};
+use super::{ExitCodeResult, Ui, other_datacenter, print_json};
 use crate::args::OutputFormat;
 use crate::args::init::DoctorArgs;
 
@@ -20,6 +21,8 @@ use crate::args::init::DoctorArgs;
 const EXIT_PROBLEMS_FOUND: u8 = 1;
 /// Certificates and tokens that expire within this many days are reported.
 const EXPIRY_WARNING_DAYS: i64 = 30;
+/// Maximum number of members that one finding names.
+const NAMES_MAX: usize = 5;
 const RENEWAL_REMEDY: &str = "Renew it with `lictor tls cert create` and reload the agent";
 
 /// Severity of a finding. The most severe variant sorts first.
@@ -76,6 +79,15 @@ impl Findings {
     }
 }
 
+/// Joins the names of members for a finding, and counts those beyond [`NAMES_MAX`].
+fn list_names(names: &[&str]) -> String {
+    let listed = names[..names.len().min(NAMES_MAX)].join(", ");
+    match names.len().saturating_sub(NAMES_MAX) {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
+    }
+}
+
 /// Describes a certificate that has expired or expires soon. Times are Unix time in seconds.
 fn expiry_problem(expires_at: i64, now: i64) -> Option<(Severity, String)> {
     let days = expires_at.saturating_sub(now) / (24 * 60 * 60);
@@ -89,7 +101,9 @@ pub(crate) async fn run(args: DoctorArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     let Findings(mut findings) = if args.paths.is_empty() {
-        cluster_checks::run_checks(ui.client(&args.client)?, now).await?
+        let mut client = ui.client(&args.client)?;
+        let remote = other_datacenter(&mut client, &args.client).await?;
+        cluster_checks::run_checks(client, remote, now).await?
     } else {
         config_file_checks::run_checks(args.paths, ui.definitions, now)
     };

@@ -6,6 +6,10 @@
 //! cluster/authority/         CA certificate and private key; must not be copied to servers
 //! cluster/server-1/          /etc/lictor of the first server: lictor.hcl, its certificate, a systemd drop-in
 //! ```
+//!
+//! With `-federate-with`, the CA and the cluster key come from such a directory, and the new one has no `authority`.
+
+mod first_datacenter;
 
 use std::fs::DirBuilder;
 use std::net::{IpAddr, Ipv4Addr};
@@ -17,6 +21,7 @@ use lictor_config::ConfigSources;
 use lictor_peer::certs::{self, CaParams, CertKeyPair, CertRequest, CertUsage, CertificateError};
 use uuid::Uuid;
 
+use self::first_datacenter::FirstDatacenter;
 use super::tls::create_new_file;
 use super::{CommandError, CommandResult, Ui, keygen};
 use crate::args::init::InitArgs;
@@ -25,6 +30,11 @@ const CONFIG_DIR: &str = "/etc/lictor";
 const DATA_DIR: &str = "/var/lib/lictor";
 /// Consul's conventional HTTPS port.
 const HTTPS_PORT: u16 = 8501;
+/// The CA's files have the names that `tls cert create` expects by default, so that it can issue more certificates.
+const CA_CERTIFICATE_FILE: &str = "authority/consul-agent-ca.pem";
+const CA_KEY_FILE: &str = "authority/consul-agent-ca-key.pem";
+/// The default of the setting `domain`.
+const DEFAULT_DOMAIN: &str = "consul";
 /// Validity period of the generated CA certificate.
 const CA_VALIDITY_DAYS: u32 = 3650;
 
@@ -50,6 +60,8 @@ struct ClusterPlan<'a> {
     ca: CertKeyPair,
     key: String,
     token: String,
+    /// The datacenter to federate with.
+    first: Option<FirstDatacenter>,
 }
 
 /// A file to generate: its path relative to the output directory, its contents, and its Unix mode.
@@ -64,27 +76,24 @@ pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> CommandResult {
         days: CA_VALIDITY_DAYS,
         permitted_domains: &[],
     };
+    let first = args.federate_with.as_deref();
+    let first = first.map(|dir| FirstDatacenter::load(dir, args)).transpose()?;
+    let (ca, key) = match &first {
+        Some(first) => (first.ca.clone(), first.key.clone()),
+        None => (certs::create_ca(&ca).map_err(cert_error)?, keygen::new_key()?),
+    };
+    let mut files: Vec<PlannedFile> = vec![("ca.pem".into(), ca.certificate.clone(), 0o644)];
+    if first.is_none() {
+        files.push((CA_CERTIFICATE_FILE.into(), ca.certificate.clone(), 0o644));
+        files.push((CA_KEY_FILE.into(), ca.key.clone(), 0o600));
+    }
     let cluster = ClusterPlan {
         args,
-        ca: certs::create_ca(&ca).map_err(cert_error)?,
-        key: keygen::new_key()?,
+        ca,
+        key,
         token: Uuid::new_v4().to_string(),
+        first,
     };
-    let mut files: Vec<PlannedFile> = vec![
-        ("ca.pem".into(), cluster.ca.certificate.clone(), 0o644),
-        // Name the CA files as `tls cert create` expects by default, so that it can issue more certificates
-        // from this directory.
-        (
-            "authority/consul-agent-ca.pem".into(),
-            cluster.ca.certificate.clone(),
-            0o644,
-        ),
-        (
-            "authority/consul-agent-ca-key.pem".into(),
-            cluster.ca.key.clone(),
-            0o600,
-        ),
-    ];
     for (number, address) in (1..).zip(&args.bind) {
         let server = cluster.server_files(number, *address, &out).map_err(cert_error)?;
         let sources = ConfigSources {
@@ -129,9 +138,10 @@ impl ClusterPlan<'_> {
     ) -> Result<Vec<PlannedFile>, CertificateError> {
         let name = format!("server-{number}");
         let dc = &self.args.dc;
+        let domain = self.first.as_ref().map_or(DEFAULT_DOMAIN, |first| &first.domain);
         let mut names = vec![
-            format!("server.{dc}.consul"),
-            format!("{name}.server.{dc}.consul"),
+            format!("server.{dc}.{domain}"),
+            format!("{name}.server.{dc}.{domain}"),
         ];
         names.push("localhost".to_owned());
         names.extend_from_slice(&self.args.dnsname);
@@ -219,7 +229,7 @@ tls {{
 }}
 # Shared key that protects the server RPC port even if the TLS settings above are removed.
 encrypt = {cluster_key}
-"#,
+{federation}"#,
             dc = quoted(&self.args.dc),
             name = quoted(name),
             data = quoted(&data.to_string_lossy()),
@@ -231,6 +241,11 @@ encrypt = {cluster_key}
             certificate = file("server.pem"),
             key = file("server-key.pem"),
             cluster_key = quoted(&self.key),
+            federation = self
+                .first
+                .as_ref()
+                .map(FirstDatacenter::settings)
+                .unwrap_or_default(),
         )
     }
 }
@@ -244,9 +259,15 @@ fn quoted(text: &str) -> String {
 fn print_next_steps(cluster: &ClusterPlan<'_>, ui: &mut Ui<'_>) -> std::io::Result<()> {
     let args = cluster.args;
     let out = args.out.display();
-    ui.line(format_args!(
-        "Created {out}/. Do not copy {out}/authority to the servers: it contains the CA private key.\n"
-    ))?;
+    match &cluster.first {
+        None => ui.line(format_args!(
+            "Created {out}/. Do not copy {out}/authority to the servers: it contains the CA private key.\n"
+        ))?,
+        Some(FirstDatacenter { name, .. }) => ui.line(format_args!(
+            "Created {out}/, with the CA and the cluster key of datacenter {name}, whose servers need no change.\n\
+             Open TCP ports 8300 and 8302 between the servers of all datacenters. Each datacenter has its own ACL tokens.\n"
+        ))?,
+    }
     let servers = (1..).zip(&args.bind);
     if cluster.is_in_place() {
         ui.line("1. Start each server in a separate terminal:\n")?;

@@ -11,7 +11,7 @@ pub(crate) async fn join(args: &JoinArgs, ui: &mut Ui<'_>) -> CommandResult {
             "At least one address to join must be specified.".to_owned(),
         ));
     }
-    let mut client = ui.client(&args.client)?;
+    let mut client = ui.local_client(&args.client).await?;
     let mut joined = 0;
     for address in &args.addresses {
         let path = format!("agent/join/{address}");
@@ -39,7 +39,7 @@ pub(crate) async fn leave(args: &LeaveArgs, ui: &mut Ui<'_>) -> CommandResult {
             args.rest.join(" ")
         )));
     }
-    let mut client = ui.client(&args.client)?;
+    let mut client = ui.local_client(&args.client).await?;
     let result = client.send(ApiRequest::put("agent/leave", "")).await;
     result.map_err(|error| CommandError(format!("Error leaving: {error}")))?;
     ui.line("Graceful leave complete")?;
@@ -56,7 +56,7 @@ pub(crate) async fn force_leave(args: &ForceLeaveArgs, ui: &mut Ui<'_>) -> Comma
     let request = ApiRequest::put(&path, "")
         .with_flag("prune", args.prune)
         .with_flag("wan", args.wan);
-    let result = ui.client(&args.client)?.send(request).await;
+    let result = ui.local_client(&args.client).await?.send(request).await;
     result.map_err(|error| CommandError(format!("Error force leaving: {error}")))?;
     Ok(())
 }

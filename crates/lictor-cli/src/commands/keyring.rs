@@ -71,7 +71,8 @@ pub(crate) async fn run(args: &KeyringArgs, ui: &mut Ui<'_>) -> CommandResult {
     ui.flush_line(format_args!("==> {action} gossip encryption key..."))?;
     let factor = args.relay_factor.to_string();
     let sent = ui
-        .client(&args.client)?
+        .local_client(&args.client)
+        .await?
         .send(request.with("relay-factor", factor))
         .await;
     sent.map_err(|error| CommandError(format!("error: {error}")))?;
@@ -89,7 +90,7 @@ async fn list(args: &KeyringArgs, primary: bool, ui: &mut Ui<'_>) -> CommandResu
     let request = ApiRequest::get("operator/keyring")
         .with("relay-factor", args.relay_factor.to_string())
         .with_optional("local-only", args.local_only.map(|local| local.to_string()));
-    let rings: Result<Value, _> = ui.client(&args.client)?.fetch(request).await;
+    let rings: Result<Value, _> = ui.local_client(&args.client).await?.fetch(request).await;
     let rings = rings.map_err(|error| CommandError(format!("error: {error}")))?;
     if is_json {
         return print_json(ui, &rings);

@@ -38,7 +38,7 @@ pub(crate) async fn run(args: &MaintArgs, ui: &mut Ui<'_>) -> CommandResult {
     if !enable && !disable && !args.service.is_empty() {
         return usage_error("Service requires either -enable or -disable");
     }
-    let mut client = ui.client(&args.client)?;
+    let mut client = ui.local_client(&args.client).await?;
     if !enable && !disable {
         return print_status(&mut client, args.format, ui).await;
     }

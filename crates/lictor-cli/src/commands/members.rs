@@ -122,7 +122,7 @@ pub(crate) async fn run(args: &MembersArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
         .with_optional("filter", args.filter.as_deref())
         .with_optional("explain", (is_json || shows_own_version).then_some(""));
     let failed = |error| CommandError(format!("Error retrieving members: {error}"));
-    let mut client = ui.client(&args.client)?;
+    let mut client = ui.local_client(&args.client).await?;
     let response = client.send(request).await;
     let response = response.and_then(ApiResponse::require_found).map_err(failed)?;
     let mut found = Vec::new();

@@ -20,10 +20,12 @@ pub(crate) async fn run(args: MirrorArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
         ));
     }
     let source = Client::new(source_endpoint(&args, ui)?).map_err(CommandError::error)?;
-    let target = ui.client(&ClientArgs {
-        stale: None,
-        ..args.client
-    })?;
+    let target = ui
+        .local_client(&ClientArgs {
+            stale: None,
+            ..args.client
+        })
+        .await?;
     let options = MirrorOptions {
         mode,
         from_prefix: args.from_prefix,

@@ -63,7 +63,7 @@ pub(crate) async fn run(args: &RttArgs, ui: &mut Ui<'_>) -> CommandResult {
         return Err(CommandError("One or two node names must be specified".to_owned()));
     }
     let wan = args.wan == Some(true);
-    let mut client = ui.client(&args.client)?;
+    let mut client = connect(args, ui).await?;
     let mut names = args.nodes.clone();
     if names.len() == 1 {
         let agent_info: Result<AgentSelf, _> = client.fetch(ApiRequest::get("agent/self")).await;
@@ -125,6 +125,15 @@ pub(crate) async fn run(args: &RttArgs, ui: &mut Ui<'_>) -> CommandResult {
         names[0], names[1]
     ))?;
     Ok(())
+}
+
+async fn connect(args: &RttArgs, ui: &mut Ui<'_>) -> Result<Client, CommandError> {
+    // The default node and the WAN coordinates are the agent's own.
+    if args.wan == Some(true) || args.nodes.len() == 1 {
+        ui.local_client(&args.client).await
+    } else {
+        ui.client(&args.client)
+    }
 }
 
 async fn fetch<T: serde::de::DeserializeOwned>(client: &mut Client, path: &str) -> Result<T, CommandError> {

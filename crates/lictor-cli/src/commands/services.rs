@@ -32,7 +32,7 @@ async fn register(args: RegisterArgs, ui: &mut Ui<'_>) -> CommandResult {
             ));
         }
     };
-    let mut client = ui.client(&args.client)?;
+    let mut client = ui.local_client(&args.client).await?;
     for service in services {
         let name = string_field(&service, "Name");
         let request = ApiRequest::put("agent/service/register", Value::Object(service).to_string());
@@ -87,7 +87,7 @@ fn from_flags(args: &RegisterArgs) -> Result<Map<String, Value>, CommandError> {
 }
 
 async fn deregister(args: &DeregisterArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.client(&args.client)?;
+    let mut client = ui.local_client(&args.client).await?;
     match (args.files.as_slice(), &args.id) {
         ([], None) => Err(CommandError(
             "Service deregistration requires at least one argument or -id.".to_owned(),

@@ -46,11 +46,12 @@ async fn save(args: SaveArgs, ui: &mut Ui<'_>) -> CommandResult {
     let file = file_argument(&args.file)?;
     let mut client = ui.client(&args.client)?;
     let failed = |error| CommandError(format!("Error saving snapshot: {error}"));
-    let datacenter = if args.append_filename.contains("dc") {
+    let named = args.client.datacenter.clone().filter(|name| !name.is_empty());
+    let datacenter = if named.is_none() && args.append_filename.contains("dc") {
         let response = client.send(ApiRequest::get("agent/self")).await.map_err(failed)?;
         datacenter(&response.body)
     } else {
-        None
+        named
     };
     let file = append_to_filename(file, &args.append_filename, datacenter.as_deref());
     let (temp_file, index) = download(&mut client, &file, ui).await?;

@@ -12,7 +12,12 @@ use crate::args::watch::WatchArgs;
 
 pub(crate) async fn run(args: &WatchArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let query = build_query(&args.to_params()).map_err(|error| CommandError(error.to_string()))?;
-    let mut client = ui.client(&args.client)?;
+    // Each agent lists only the events that it has received.
+    let mut client = if args.kind == "event" {
+        ui.local_client(&args.client).await?
+    } else {
+        ui.client(&args.client)?
+    };
     client
         .send(ApiRequest::get("status/leader"))
         .await

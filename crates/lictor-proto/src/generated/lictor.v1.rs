@@ -2645,7 +2645,7 @@ pub struct AgentCertificateReply {
 }
 /// The security settings of one server or client agent. They come from its own configuration, so they can differ
 /// between members.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MemberSettings {
     #[prost(bool, tag = "1")]
     pub acl_enabled: bool,
@@ -2675,6 +2675,33 @@ pub struct MemberSettings {
     /// Lictor's own version.
     #[prost(string, tag = "10")]
     pub version: ::prost::alloc::string::String,
+    /// A server's observations of each other datacenter.
+    #[prost(message, repeated, tag = "11")]
+    pub datacenters: ::prost::alloc::vec::Vec<DatacenterContact>,
+    /// The addresses in a server's `retry_join_wan` that lead to no known datacenter.
+    #[prost(message, repeated, tag = "12")]
+    pub wan_join_failures: ::prost::alloc::vec::Vec<WanJoinFailure>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DatacenterContact {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Why requests for the datacenter fail at once; empty if they are forwarded.
+    #[prost(string, tag = "2")]
+    pub error: ::prost::alloc::string::String,
+    /// Absent unless a server of the datacenter responds.
+    #[prost(bool, optional, tag = "3")]
+    pub has_leader: ::core::option::Option<bool>,
+    #[prost(uint64, optional, tag = "4")]
+    pub round_trip_us: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WanJoinFailure {
+    /// As host:port; empty if `retry_join_wan` yields no address.
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub error: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MemberSettingsRequest {
@@ -2690,7 +2717,7 @@ pub struct MemberSettingsReply {
     #[prost(message, repeated, tag = "2")]
     pub agents: ::prost::alloc::vec::Vec<AgentSettings>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AgentSettings {
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,

@@ -12,7 +12,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::Severity::{Critical, Note, Warning};
-use super::{EXPIRY_WARNING_DAYS, Findings, member_checks, repair_checks, value_checks};
+use super::{EXPIRY_WARNING_DAYS, Findings, datacenter_checks, member_checks, repair_checks, value_checks};
 use crate::commands::{CommandError, query_failed};
 
 /// ID of the built-in `global-management` policy.
@@ -49,12 +49,18 @@ const QUOTAS: [(&str, &str, &str, &str); 2] = [
 /// The use of a quota from which it is reported.
 const QUOTA_WARNING_PERCENT: u64 = 80;
 
-pub(super) async fn run_checks(client: Client, now: i64) -> Result<Findings, CommandError> {
+/// `remote` is the datacenter to check, if that is not the agent's.
+pub(super) async fn run_checks(
+    client: Client,
+    remote: Option<&str>,
+    now: i64,
+) -> Result<Findings, CommandError> {
     let mut checker = ClusterChecker {
         client,
         findings: Findings::default(),
         skipped: Vec::new(),
         has_single_server: false,
+        is_remote: remote.is_some(),
     };
     // This endpoint requires no token. It fails at a client agent that has no upstream server.
     let leader: Result<String, _> = checker.client.fetch(ApiRequest::get("status/leader")).await;
@@ -84,12 +90,22 @@ pub(super) async fn run_checks(client: Client, now: i64) -> Result<Findings, Com
         checker.check_tokens(now).await?;
     }
     let is_short_of_space = checker.check_server_health().await?;
-    let has_large_values = checker.check_sizes(is_short_of_space).await?;
+    let has_large_values = remote.is_none() && checker.check_sizes(is_short_of_space).await?;
     checker.check_versions().await?;
-    checker.check_agent_settings().await?;
+    if remote.is_none() {
+        checker.check_agent_settings().await?;
+    }
     checker.check_sessions().await?;
     checker.check_members(now).await?;
-    checker.check_values().await?;
+    if let Some(name) = remote {
+        let text = format!(
+            "Skipped the checks of quotas, values on disk and the server RPC port, because the agent is not in \
+             datacenter {name}. Run `lictor doctor` against a server in {name}."
+        );
+        checker.findings.add(Note, text);
+    } else {
+        checker.check_values().await?;
+    }
     checker.check_repairs(has_large_values).await?;
     if !checker.skipped.is_empty() {
         let skipped = checker.skipped.join(", ");
@@ -109,6 +125,8 @@ struct ClusterChecker {
     skipped: Vec<&'static str>,
     /// Whether the cluster is known to have only one server.
     has_single_server: bool,
+    /// Whether the cluster is another datacenter than the agent's. The `agent/` endpoints then say nothing about it.
+    is_remote: bool,
 }
 
 #[derive(Deserialize)]
@@ -211,6 +229,9 @@ impl ClusterChecker {
 
     /// Returns the agent's explanation of why it has no leader, with the servers that it cannot reach.
     async fn diagnose_leaderless(&mut self) -> Option<String> {
+        if self.is_remote {
+            return None;
+        }
         let request =
             ApiRequest::get("agent/members").with("filter", r#"Status == 4 and Tags.role == "consul""#);
         let response = self.client.send(request).await.ok()?;
@@ -465,6 +486,8 @@ impl ClusterChecker {
         if let Some(response) = self.send_if_permitted(name, request).await? {
             let members: Vec<_> = response.json().map_err(query_failed)?;
             member_checks::run_checks(&members, now, &mut self.findings);
+            let members: Vec<_> = response.json().map_err(query_failed)?;
+            datacenter_checks::run_checks(&members, &mut self.findings);
             if response.is_filtered {
                 self.skipped.push("settings of some client agents (node:read)");
             }

@@ -7,10 +7,7 @@ use serde::Deserialize;
 
 use super::Severity::{self, Critical, Note, Warning};
 use super::cluster_checks::ANONYMOUS_PROBES;
-use super::{Findings, RENEWAL_REMEDY, expiry_problem};
-
-/// Maximum number of members that one finding names.
-const NAMES_MAX: usize = 5;
+use super::{Findings, RENEWAL_REMEDY, expiry_problem, list_names};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -84,12 +81,7 @@ pub(super) fn run_checks(members: &[Member], now: i64, findings: &mut Findings) 
         }
     }
     for ((severity, text), names) in affected {
-        let more = match names.len().saturating_sub(NAMES_MAX) {
-            0 => String::new(),
-            more => format!(" and {more} more"),
-        };
-        let names = names[..names.len().min(NAMES_MAX)].join(", ");
-        findings.add(severity, format!("On {names}{more}: {text}."));
+        findings.add(severity, format!("On {}: {text}.", list_names(&names)));
     }
 }
 

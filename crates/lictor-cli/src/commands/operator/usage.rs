@@ -41,13 +41,32 @@ async fn instances(args: &InstancesArgs, ui: &mut Ui<'_>) -> CommandResult {
         ));
     }
     let request = ApiRequest::get("operator/usage").with_flag("global", args.all_datacenters);
-    let found: Result<Value, _> = ui.client(&args.client)?.fetch(request).await;
-    let usage = found.map_err(|error| CommandError(format!("Error fetching usage information: {error}")))?;
+    let mut client = ui.client(&args.client)?;
+    let failed = |error| CommandError(format!("Error fetching usage information: {error}"));
+    let mut usage: Value = client.fetch(request).await.map_err(failed)?;
+    let all_datacenters = args.all_datacenters == Some(true);
+    if all_datacenters && let Some(found) = usage.get_mut("Usage").and_then(Value::as_object_mut) {
+        // A Lictor server reports only its own datacenter, even with `?global`.
+        let names: Vec<String> = client
+            .fetch(ApiRequest::get("catalog/datacenters"))
+            .await
+            .map_err(failed)?;
+        for name in names {
+            if !found.contains_key(&name) {
+                let other: Result<Value, _> = client
+                    .fetch(ApiRequest::get("operator/usage").with("dc", &name))
+                    .await;
+                let other = other.map_err(|error| {
+                    CommandError(format!("Error fetching usage information of {name}: {error}"))
+                })?;
+                found.insert(name.clone(), other["Usage"][&name].clone());
+            }
+        }
+    }
     if args.format == OutputFormat::Json {
         return print_json(ui, &usage["Usage"]);
     }
     let usage: Usage = decode(&usage)?;
-    let all_datacenters = args.all_datacenters == Some(true);
     if !connect {
         show_billable(&usage.usage, all_datacenters, ui)?;
     }
@@ -157,7 +176,7 @@ mod tests {
         let result = run("lictor operator usage instances -connect", "", &[(200, USAGE)]);
         assert!(result.out.starts_with("Connect Services\n"), "{}", result.out);
         let line = "lictor operator usage instances -connect -all-datacenters";
-        let result = run(line, "", &[(200, USAGE)]);
+        let result = run(line, "", &[(200, USAGE), (200, r#"["dc1"]"#)]);
         assert!(result.out.contains("\n\nTotal "), "{}", result.out);
         let result = run("lictor operator usage instances -billable", "", &[(200, USAGE)]);
         assert!(!result.out.contains("Connect Services"), "{}", result.out);

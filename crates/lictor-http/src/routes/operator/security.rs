@@ -1,4 +1,5 @@
-//! Handler for `GET /v1/operator/security`, which returns the security settings of every member.
+//! Handler for `GET /v1/operator/security`, which returns the security settings of every member, and each
+//! server's contact with other datacenters.
 
 use lictor_acl::{Access as Level, Resource as Kind};
 use lictor_node::MemberReport;
@@ -43,6 +44,17 @@ fn settings_json(ctx: &RequestContext, settings: &MemberSettings) -> Value {
         .into_iter()
         .filter(|&(kind, level)| has_default_token && default_token.allows(kind, level, b"").unwrap_or(false))
         .map(|(kind, level)| format!("{}:{}", kind.as_str(), level.as_str()));
+    let datacenters = settings.datacenters.iter().map(|contact| {
+        json!({
+            "Name": contact.name,
+            "Error": contact.error,
+            "HasLeader": contact.has_leader,
+            "RoundTripMicroseconds": contact.round_trip_us,
+        })
+    });
+    let join_failures = settings.wan_join_failures.iter();
+    let join_failures =
+        join_failures.map(|failure| json!({"Address": failure.address, "Error": failure.error}));
     json!({
         "ACLsEnabled": settings.acl_enabled,
         "ACLDefaultPolicy": if settings.acl_default_allow { "allow" } else { "deny" },
@@ -53,5 +65,7 @@ fn settings_json(ctx: &RequestContext, settings: &MemberSettings) -> Value {
         "Duplicate": (!settings.duplicate_address.is_empty())
             .then(|| json!({"OriginalAddress": settings.address, "Address": settings.duplicate_address})),
         "CertificatesExpireAt": settings.certificates_expire_at,
+        "Datacenters": datacenters.collect::<Vec<_>>(),
+        "WANJoinFailures": join_failures.collect::<Vec<_>>(),
     })
 }
