@@ -7,8 +7,8 @@
 //! blocking  blocking queries, streams ──────┘
 //! ```
 //!
-//! HTTP/2 has a flow-control window per stream and one per connection. Within a datacenter, the connection window
-//! is the sum of all stream windows, so an API client that stops reading stalls only its own response. The pool enforces
+//! HTTP/2 has a flow-control window per stream and one per connection. The connection window is the sum of
+//! all stream windows, so an API client that stops reading stalls only its own response. The pool enforces
 //! each connection's stream limit itself. The `h2` library would queue requests above the limit, and would
 //! send them even after their clients had disconnected.
 //!
@@ -68,8 +68,6 @@ struct ClassLimits {
     streams: u32,
     /// Flow-control window per response: the bytes that may be in transit or buffered for the client.
     window: u32,
-    /// Flow-control window per connection, if it is less than the sum of those of its responses.
-    conn_window_max: u32,
 }
 
 impl RequestClass {
@@ -78,25 +76,24 @@ impl RequestClass {
 
     /// Returns the limits for a server in this datacenter, or else in a distant one.
     ///
-    /// A response needs one round trip per window, so distant servers get larger windows. Their connection windows are then
-    /// capped, which bounds the memory of one datacenter's responses at 640 MiB.
+    /// A response needs one round trip per window, so distant servers get larger windows, and fewer requests in return.
+    /// If every client stops reading, one datacenter's responses occupy 2 GiB.
     const fn limits(self, is_distant: bool) -> ClassLimits {
         const KIB: u32 = 1024;
         const MIB: u32 = 1024 * KIB;
         const BLOCKING_STREAMS: u32 = TUNNEL_STREAMS_MAX - TUNNEL_SPARE_STREAMS;
-        let (conns, streams, window, conn_window_max) = match (self, is_distant) {
-            (Self::Small, false) => (4, 1024, 64 * KIB, u32::MAX),
-            (Self::Large, false) => (4, 256, 256 * KIB, u32::MAX),
-            (Self::Blocking, false) => (32, BLOCKING_STREAMS, 64 * KIB, u32::MAX),
-            (Self::Small, true) => (4, 1024, MIB, 32 * MIB),
-            (Self::Large, true) => (4, 256, MIB, 64 * MIB),
-            (Self::Blocking, true) => (8, BLOCKING_STREAMS, 256 * KIB, 32 * MIB),
+        let (conns, streams, window) = match (self, is_distant) {
+            (Self::Small, false) => (4, 1024, 64 * KIB),
+            (Self::Large, false) => (4, 256, 256 * KIB),
+            (Self::Blocking, false) => (32, BLOCKING_STREAMS, 64 * KIB),
+            (Self::Small, true) => (2, 1024, 256 * KIB),
+            (Self::Large, true) => (2, 256, MIB),
+            (Self::Blocking, true) => (4, BLOCKING_STREAMS, 64 * KIB),
         };
         ClassLimits {
             conns,
             streams,
             window,
-            conn_window_max,
         }
     }
 }
@@ -404,12 +401,7 @@ async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn,
         reason: error.to_string(),
         server: None,
     })?;
-    let ClassLimits {
-        streams,
-        window,
-        conn_window_max,
-        ..
-    } = class.limits(destination.is_distant());
+    let ClassLimits { streams, window, .. } = class.limits(destination.is_distant());
     let idle_timeout = if destination.is_distant() {
         DISTANT_IDLE_TIMEOUT
     } else {
@@ -419,7 +411,7 @@ async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn,
     let handshake = client::Builder::new()
         .enable_push(false)
         .initial_window_size(window)
-        .initial_connection_window_size((window * streams).min(conn_window_max))
+        .initial_connection_window_size(window * streams)
         .initial_max_send_streams(streams as usize)
         // Do not limit the number of HTTP/2 stream resets. Every API client that disconnects during a
         // response causes a reset, so a high count does not indicate a faulty server.

@@ -228,7 +228,7 @@ impl Attempts {
         match write.finish(end) {
             Verdict::Unknown if end == AttemptEnd::Refused => {
                 tracing::debug!(%server, status = %response.status(), "server refused the repeat of a write");
-                return unknown("the response was lost, and the server refused to repeat the write");
+                return unknown("the response was lost, and the server could not repeat the write");
             }
             Verdict::Unknown => return unknown("the leader did not respond"),
             // A request that has waited for a lock has spent its time on a server, not looking for one.

@@ -346,3 +346,48 @@ fn metrics_describe_each_destination() -> Result<()> {
         })
     })
 }
+
+#[test]
+fn clients_that_stop_reading_delay_no_other_request() -> Result<()> {
+    on_loopback(&[1, 1], |federation| {
+        federation.add_hcl(1, &format!("{OPEN} limits {{ http_max_conns_per_client = 0 }}"));
+        federation.add_hcl(2, OPEN);
+        federation.start()?;
+        let one = federation.server(1, 0);
+        put(one, "/v1/kv/large?dc=dc2", vec![7; 500_000])?;
+        let mut stalled = Vec::new();
+        for _ in 0..200 {
+            let mut stream = one.client().connect()?;
+            // Together, these responses exceed the buffers of the connection.
+            stream.write_all(&b"GET /v1/kv/large?dc=dc2 HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(20))?;
+            stalled.push(stream);
+        }
+
+        for _ in 0..50 {
+            put(one, "/v1/kv/small?dc=dc2", "1")?;
+            expect(&one.get("/v1/kv/large?dc=dc2")?, 200, "")?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn datacenter_in_the_form_of_a_fair_lock_is_refused() -> Result<()> {
+    federated(&[1, 1], |federation| {
+        let acquire = |target: &str| {
+            let headers = [("Content-Type", "application/x-www-form-urlencoded")];
+            (federation.server(1, 0).client()).request(
+                "POST",
+                target,
+                &headers,
+                b"ttl=30&value=holder&dc=dc2",
+            )
+        };
+
+        expect(&acquire("/mod/v2/lock/a")?, 400, "query string")?;
+
+        expect(&acquire("/mod/v2/lock/a?dc=dc2")?, 200, "")?;
+        expect(&federation.server(2, 0).get("/mod/v2/lock/a")?, 200, "holder")?;
+        expect(&federation.server(1, 0).get("/mod/v2/lock/a")?, 404, "")
+    })
+}

@@ -77,12 +77,24 @@ struct NotANumber;
 ///
 /// # Errors
 ///
-/// Returns the same errors as [`RequestContext::body`].
+/// Returns 400 if the form names a datacenter other than the one that executes the request, and the errors of
+/// [`RequestContext::body`].
 async fn form(ctx: &mut RequestContext) -> Result<Form, ApiError> {
-    match ctx.form() {
-        None => Ok(Form::default()),
-        Some(kind) => Ok(Form::new(kind, ctx.body(BODY_MAX_BYTES).await?)),
+    let Some(kind) = ctx.form() else {
+        return Ok(Form::default());
+    };
+    let form = Form::new(kind, ctx.body(BODY_MAX_BYTES).await?);
+    let own = ctx.api.node.identity().datacenter.as_bytes();
+    let is_other = |name| {
+        form.get(name)
+            .is_some_and(|value| !value.is_empty() && *value != *own)
+    };
+    if ["dc", "datacenter"].into_iter().any(is_other) {
+        return Err(ApiError::bad_request(
+            "The datacenter must be given in the query string, not in the form",
+        ));
     }
+    Ok(form)
 }
 
 /// etcd's error codes.
