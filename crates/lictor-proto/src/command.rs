@@ -123,6 +123,12 @@ impl Command {
             }
             Self::CoordinateSet(_) | Self::ClockTick(_) => 2,
             Self::SessionCreate(create) => create.session.as_ref().map_or(0, SessionRow::min_cluster_version),
+            Self::Adopt(adopt) => adopt
+                .sessions
+                .iter()
+                .map(SessionRow::min_cluster_version)
+                .max()
+                .unwrap_or(0),
             _ if !self.earlier_request_ids().is_empty() => 2,
             _ => 0,
         }

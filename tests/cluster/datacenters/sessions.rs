@@ -228,3 +228,24 @@ fn request_from_another_datacenter_waits_in_a_lock_queue() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn another_cluster_adopts_a_nodeless_session() -> Result<()> {
+    federated(&[1, 1], |federation| {
+        let (one, two) = (federation.server(1, 0), federation.server(2, 0));
+        let session = create_session(one, "dc2", &json!({"TTL": "1m"}))?;
+        let sessions = two.get("/v1/session/list")?.json()?;
+
+        put(
+            one,
+            "/v1/operator/adopt",
+            json!({"Sessions": sessions}).to_string(),
+        )?;
+
+        expect(
+            &one.get(&format!("/v1/session/info/{session}"))?,
+            200,
+            r#""Nodeless":true"#,
+        )
+    })
+}

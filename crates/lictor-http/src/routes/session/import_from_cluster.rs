@@ -72,5 +72,6 @@ fn decode_session(value: &Value) -> Result<SessionRow, String> {
     let id = id.ok_or("imported session has a missing or invalid ID")?;
     let mut row = request::decode(value.to_string().as_bytes(), "")?.into_row()?;
     row.id = bytes::Bytes::copy_from_slice(&id.0);
+    row.is_nodeless = value["Nodeless"] == true;
     Ok(row)
 }
