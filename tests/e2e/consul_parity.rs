@@ -523,3 +523,56 @@ fn acl_filtering_is_reported_as_in_consul() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn executed_query_shows_missing_lists_as_null() -> Result<()> {
+    let server = Server::start()?;
+    let query = json!({"Name": "q", "Service": {"Service": "web"}});
+    server
+        .client()
+        .request("POST", "/v1/query", &[], query.to_string().as_bytes())?;
+    register(&server, json!({"Service": {"ID": "s1", "Service": "web"}}))?;
+    let found = &get(&server, "query/q/execute")?["Nodes"][0];
+    assert_eq!(found["Service"].get("Tags"), Some(&Value::Null));
+    assert_eq!(found.get("Checks"), Some(&Value::Null));
+    register(&server, instance("s1", "web", "c1"))?;
+    let check = &get(&server, "query/q/execute")?["Nodes"][0]["Checks"][0];
+    assert_eq!(check.get("ServiceTags"), Some(&Value::Null));
+    Ok(())
+}
+
+#[test]
+fn executed_query_reports_hidden_instances_in_its_body() -> Result<()> {
+    let mut server = AclServer::start()?;
+    let (token, _) = server.create_token("x", r#"node "x" { policy = "read" }"#)?;
+    let web = registration(instance("s1", "web", "c1"));
+    server.admin_request("PUT", "/v1/catalog/register", &web)?;
+    for (name, own_token) in [("plain", ""), ("with-token", &*token)] {
+        let query = json!({"Name": name, "Token": own_token, "Service": {"Service": "web"}});
+        server.admin_request("POST", "/v1/query", &query)?;
+    }
+    for (token, name, is_reported) in [
+        (&*token, "plain", true),
+        (MANAGEMENT_TOKEN, "plain", false),
+        ("", "plain", false),
+        (MANAGEMENT_TOKEN, "with-token", true),
+    ] {
+        let response = server.request(token, "GET", &format!("/v1/query/{name}/execute"), "")?;
+        assert_eq!(response.json()?["ResultsFilteredByACLs"], is_reported, "{name}");
+        assert_eq!(response.header(FILTERED).is_some(), is_reported, "{name}");
+    }
+    Ok(())
+}
+
+#[test]
+fn update_of_a_missing_query_is_denied_before_the_lookup() -> Result<()> {
+    let mut server = AclServer::start()?;
+    let query = r#"{"Name": "q", "Service": {"Service": "web"}}"#;
+    let target = format!("/v1/query/{NODE_ID}");
+    assert_eq!(server.request("", "PUT", &target, query)?.status, 403);
+    assert_eq!(
+        server.request(MANAGEMENT_TOKEN, "PUT", &target, query)?.status,
+        500
+    );
+    Ok(())
+}

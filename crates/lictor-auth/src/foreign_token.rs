@@ -6,14 +6,11 @@ use lictor_node::NodeReader;
 use crate::secret_comparison::Secret;
 
 /// Returns whether `secret` must not leave this datacenter, because it belongs to a local token or is this agent's recovery
-/// token. A request with such a token is anonymous in another datacenter. A token that this agent does not know may leave.
+/// token. A request with such a token is anonymous in another datacenter. A token that this datacenter does not know may leave.
 ///
 /// A client agent knows no local tokens, so its server checks again.
-pub fn stays_in_datacenter(node: &NodeReader, agent_tokens: &Tokens, secret: &str) -> bool {
+pub async fn stays_in_datacenter(node: &NodeReader, agent_tokens: &Tokens, secret: &str) -> bool {
     let recovery = agent_tokens.get(TokenKind::AgentRecovery);
     !recovery.is_empty() && Secret::from(recovery) == Secret::from(secret.to_owned())
-        || node
-            .view()
-            .acl_token_by_secret(secret)
-            .is_some_and(|token| token.local)
+        || node.is_local_token(secret).await
 }

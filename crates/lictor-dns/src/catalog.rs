@@ -201,7 +201,10 @@ impl Catalog {
             .forwarded_distant
             .try_acquire()
             .map_err(|_| LookupError::Busy)?;
-        let reply = self.node.forward_dns_lookup(&self.leaving(lookup.clone())).await;
+        let reply = self
+            .node
+            .forward_dns_lookup(&self.leaving(lookup.clone()).await)
+            .await;
         let found = from_reply(reply.ok_or(LookupError::NoServer)?)?;
         // A server of release 0.1.0 has looked in its own datacenter, and knows no other.
         Ok(if found.datacenter.is_some() {
@@ -229,6 +232,7 @@ impl Catalog {
                 max_stale_ms: lookup.max_stale_ms,
                 ..DnsLookup::default()
             });
+            let lookup = Box::pin(lookup).await;
             let others = self.node.datacenters();
             let names: Vec<_> = others.iter().map(|other| &**other.name()).collect();
             let ask = |at: usize, lookup| Arc::clone(&others[at]).lookup(lookup);
@@ -246,7 +250,7 @@ impl Catalog {
             self.node.read(Consistency::Stale).await?;
             return Ok(Found::default());
         };
-        let reply = datacenter.lookup(self.leaving(lookup.clone())).await;
+        let reply = datacenter.lookup(self.leaving(lookup.clone()).await).await;
         let found = from_reply(reply.map_err(LookupError::Datacenter)?)?;
         Ok(Found {
             datacenter: found
@@ -258,8 +262,9 @@ impl Catalog {
     }
 
     /// Removes the token of a lookup if it must not leave this datacenter.
-    fn leaving(&self, mut lookup: DnsLookup) -> DnsLookup {
-        if (self.tokens.as_ref()).is_some_and(|tokens| stays_in_datacenter(&self.node, tokens, &lookup.token))
+    async fn leaving(&self, mut lookup: DnsLookup) -> DnsLookup {
+        if let Some(tokens) = &self.tokens
+            && stays_in_datacenter(&self.node, tokens, &lookup.token).await
         {
             lookup.token.clear();
         }

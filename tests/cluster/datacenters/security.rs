@@ -334,6 +334,38 @@ fn local_tokens_and_recovery_tokens_never_leave_the_origin() -> Result<()> {
 }
 
 /// Checks which tokens the failover of a prepared query sends. `dc2` would accept both.
+#[test]
+fn local_token_stays_in_the_origin_also_at_a_follower_that_has_not_applied_it() -> Result<()> {
+    on_loopback(&[3, 1], |federation| {
+        start_with_acls(federation, ["", ""])?;
+        let cluster = federation.cluster(1);
+        let leader = cluster.await_leader(&[0, 1, 2])?;
+
+        for follower in cluster.others(leader).into_iter().cycle().take(100) {
+            let local = secret();
+            let token = json!({"SecretID": local, "Local": true});
+            put(
+                cluster.server(leader),
+                &format!("/v1/acl/token?token={}", MANAGEMENT[0]),
+                token.to_string(),
+            )?;
+
+            let response = cluster
+                .server(follower)
+                .get(&format!("/v1/kv/a?dc=dc2&token={local}"))?;
+
+            // The destination would not find a secret that has reached it.
+            expect(&response, 403, "anonymous")?;
+        }
+        let follower = cluster.server(cluster.others(leader)[0]);
+        expect(
+            &follower.get(&format!("/v1/kv/a?dc=dc2&token={}", MANAGEMENT[1]))?,
+            404,
+            "",
+        )
+    })
+}
+
 fn check_failover_tokens(federation: &Federation, agent: &Server, local: &str, global: &str) -> Result<()> {
     let one = federation.server(1, 0);
     let web = json!({"Node": "n", "Address": "10.2.0.1", "Service": {"Service": "web"}});

@@ -164,10 +164,10 @@ impl ApiState {
     }
 
     /// Returns `secret`, unless it must not be sent to another datacenter.
-    pub(crate) fn token_for_other_datacenters(&self, secret: Option<String>) -> Option<String> {
-        secret.filter(|secret| {
-            !secret.is_empty() && !lictor_auth::stays_in_datacenter(&self.node, &self.agent_tokens, secret)
-        })
+    pub(crate) async fn token_for_other_datacenters(&self, secret: Option<String>) -> Option<String> {
+        let secret = secret.filter(|secret| !secret.is_empty())?;
+        let stays = lictor_auth::stays_in_datacenter(&self.node, &self.agent_tokens, &secret).await;
+        (!stays).then_some(secret)
     }
 
     /// Marks the server as shutting down, so that blocking queries return immediately.

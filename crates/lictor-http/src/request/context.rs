@@ -496,6 +496,7 @@ impl RequestContext {
         if let Some(secret) = self
             .api
             .token_for_other_datacenters(Some(self.secret_for_servers().to_owned()))
+            .await
         {
             request = request.header(X_TOKEN, secret);
         }

@@ -47,7 +47,7 @@ struct UsageResponse<'a> {
     read: QueryMeta,
 }
 
-/// Handles `GET /v1/operator/usage`. Counts only the local datacenter, so `?global` has no effect.
+/// Handles `GET /v1/operator/usage`. Counts only one datacenter, so `?global` has no effect.
 pub(crate) async fn usage(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let options = ctx.read_options()?;

@@ -18,7 +18,7 @@ use lictor_state::{Outcome, State, WatchScope};
 use serde_json::json;
 use uuid::Uuid;
 
-use crate::request::acl::{Permit, Resource};
+use crate::request::acl::{Access, Permit, Resource};
 use crate::request::context::{RequestContext, Verb};
 use crate::request::read_options::ReadOptions;
 use crate::response::error::ApiError;
@@ -80,6 +80,8 @@ async fn create(mut ctx: RequestContext) -> Result<Reply, ApiError> {
 async fn update(mut ctx: RequestContext, id: String) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     let request = read_body(&mut ctx).await?;
+    // As in Consul, a denial of the new name precedes the error about a missing query.
+    ctx.authorize(Resource::Query(&request.name), Access::Write)?;
     let (id, existing) = match parse_id(&id) {
         Ok(new)
             if ctx.query().has("create") && ctx.api.node.view().prepared_query(new.as_bytes()).is_none() =>

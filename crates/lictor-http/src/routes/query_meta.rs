@@ -32,4 +32,12 @@ impl QueryMeta {
             results_filtered: false,
         }
     }
+
+    /// Sets whether the response reports that ACLs have hidden results.
+    pub(super) fn with_results_filtered(self, results_filtered: bool) -> Self {
+        Self {
+            results_filtered,
+            ..self
+        }
+    }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt as _};
 use hyper::header::{HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode, Version};
@@ -105,7 +105,7 @@ impl Forwarder {
     pub(super) fn forward(
         self: &Arc<Self>,
         pool: Arc<Pool>,
-        mut outgoing: Outgoing<'_>,
+        outgoing: Outgoing<'_>,
     ) -> BoxFuture<'static, Response<Body>> {
         let Outgoing { route, verb, .. } = outgoing;
         let secret = || context::token(query_of(&outgoing.parts), &outgoing.parts.headers);
@@ -118,21 +118,48 @@ impl Forwarder {
                 .map(|name| CallerId::of(name.as_bytes())),
             pool,
         };
-        if outgoing.datacenter.is_some() {
-            exchange.pool.requests.inc();
-            other_datacenter::replace_token(&self.api, outgoing.caller, &mut outgoing.parts);
+        if outgoing.datacenter.is_none() {
+            return exchange.start(outgoing);
         }
-        let token = (self.last_results).token_of(&outgoing.parts, outgoing.datacenter.as_deref());
-        match verb {
-            Verb::Get => exchange.read(&outgoing, token),
-            _ => exchange.write(outgoing, token),
-        }
+        exchange.pool.requests.inc();
+        let caller = outgoing.caller.clone();
+        let Outgoing {
+            mut parts,
+            body,
+            datacenter,
+            ..
+        } = outgoing;
+        #[expect(
+            clippy::async_yields_async,
+            reason = "this future is freed before a blocking query waits"
+        )]
+        let started = Box::pin(async move {
+            other_datacenter::replace_token(exchange.api(), &caller, &mut parts).await;
+            let caller = &caller;
+            exchange.start(Outgoing {
+                route,
+                verb,
+                parts,
+                body,
+                caller,
+                datacenter,
+            })
+        });
+        Box::pin(started.flatten())
     }
 }
 
 impl Exchange {
     fn api(&self) -> &Arc<ApiState> {
         &self.forwarder.api
+    }
+
+    fn start(self, outgoing: Outgoing<'_>) -> BoxFuture<'static, Response<Body>> {
+        let token = (self.forwarder.last_results).token_of(&outgoing.parts, outgoing.datacenter.as_deref());
+        match outgoing.verb {
+            Verb::Get => self.read(&outgoing, token),
+            _ => self.write(outgoing, token),
+        }
     }
 
     fn read(

@@ -124,14 +124,14 @@ fn with_first_param(uri: &Uri, name: &str, value: &str) -> Option<Uri> {
 
 /// Leaves a request with at most one token, and only with one that may leave this datacenter. A request of this agent's own
 /// client gets the default token first.
-pub(super) fn replace_token(api: &ApiState, caller: &Caller, parts: &mut Parts) {
+pub(super) async fn replace_token(api: &ApiState, caller: &Caller, parts: &mut Parts) {
     let text = parts.uri.query().unwrap_or_default();
     let query = Query::new(text.as_bytes());
     let default = || {
         api.default_token_to_forward(parts.uri.path())
             .filter(|_| !caller.is_agent())
     };
-    let secret = api.token_for_other_datacenters(context::token(query, &parts.headers).or_else(default));
+    let secret = context::token(query, &parts.headers).or_else(default);
     if query.has("token") {
         let kept: Vec<_> = text
             .split('&')
@@ -144,6 +144,7 @@ pub(super) fn replace_token(api: &ApiState, caller: &Caller, parts: &mut Parts) 
     }
     parts.headers.remove(AUTHORIZATION);
     parts.headers.remove(X_TOKEN);
+    let secret = api.token_for_other_datacenters(secret).await;
     // A secret that no header can hold is nobody's. The request must be denied as it is here, and not become anonymous.
     let value = |secret: String| match HeaderValue::try_from(secret) {
         Ok(value) if value.to_str().is_ok() => value,

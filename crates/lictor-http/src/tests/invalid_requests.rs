@@ -169,10 +169,7 @@ async fn invalid_options_are_reported_before_missing_name() {
         }
         // The destination validates a request for another datacenter.
         let response = client.get(&format!("{target}?dc=nope")).await;
-        assert_eq!(
-            (response.status, &*response.text()),
-            (500, "No path to datacenter")
-        );
+        assert_eq!((response.status, response.text()), (500, "No path to datacenter"));
     }
     // These routes validate only some of the consistency and blocking parameters, or none, so an invalid one
     // may be ignored.

@@ -1,12 +1,12 @@
 //! The part of the [`Node`] API that concerns other datacenters.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lictor_core::ProposeError;
 use lictor_proto::LogIndex;
-use lictor_proto::v1::WritesSinceReply;
+use lictor_proto::v1::{ResolveTokenReply, WritesSinceReply};
 use prost::Message as _;
 
 use crate::client_agent::server_connection::RETRY_PAUSE;
@@ -19,6 +19,9 @@ use crate::node::{Node, NodeReader};
 use crate::published_state::hold_timeout;
 use crate::transport::rpc_kind;
 use crate::write::Precondition;
+
+/// How long a request for another datacenter waits for the leader to say whether its token is local.
+const TOKEN_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Federation.
 impl Node {
@@ -88,6 +91,43 @@ impl NodeReader {
     /// Returns the servers of the other datacenters, including the latest that have left.
     pub fn wan_members(&self) -> Vec<WanMember> {
         self.subsystems().federation.wan_members()
+    }
+
+    /// Returns whether `secret` belongs to a local token of this datacenter. Returns `false` on a client agent.
+    ///
+    /// A client may use a token at a follower that has not applied its creation yet, so a follower asks the leader about an
+    /// unknown secret. Without the leader's response, it decides from its own state: forwarding needs no leader.
+    pub async fn is_local_token(&self, secret: &str) -> bool {
+        {
+            let view = self.view();
+            if let Some(token) = view.acl_token_by_secret(secret) {
+                return token.local;
+            }
+            // A cluster with ACLs has at least the anonymous token.
+            if secret.is_empty() || view.acl_tokens().next().is_none() {
+                return false;
+            }
+        }
+        let leader = self.leader().filter(|leader| *leader != self.replica().me);
+        let (Some(leader), Some(peers), false) = (leader, self.transport(), self.is_client()) else {
+            return false;
+        };
+        let (body, deadline) = (
+            Bytes::copy_from_slice(secret.as_bytes()),
+            Instant::now() + TOKEN_LOOKUP_TIMEOUT,
+        );
+        let response = tokio::select! {
+            response = peers.call(leader, rpc_kind::RESOLVE_TOKEN, body, deadline) => response.ok(),
+            () = self.leader_changed(Some(leader)) => None,
+        };
+        match response.and_then(|response| ResolveTokenReply::decode(response).ok()) {
+            // The leader omits a token whose policies are large. It exists, and may be local.
+            Some(reply) => reply.token_omitted || reply.token.is_some_and(|token| token.local),
+            None => self
+                .view()
+                .acl_token_by_secret(secret)
+                .is_some_and(|token| token.local),
+        }
     }
 
     /// On a client agent, asks the upstream server for a recent committed index of another datacenter. Returns `None` if

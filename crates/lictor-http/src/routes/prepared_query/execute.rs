@@ -23,7 +23,7 @@ use crate::wire;
 #[serde(rename_all = "PascalCase")]
 struct ExecuteResponse<'a> {
     service: &'a str,
-    nodes: Vec<wire::catalog_json::ServiceHealth<'a>>,
+    nodes: Vec<InstanceResponse<'a>>,
     #[serde(rename = "DNS")]
     dns: &'a Dns,
     datacenter: &'a str,
@@ -31,6 +31,15 @@ struct ExecuteResponse<'a> {
     failovers: u32,
     #[serde(flatten)]
     read: QueryMeta,
+}
+
+/// An instance in the result of a query. Unlike `/v1/health/service`, Consul encodes missing lists as `null` here.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct InstanceResponse<'a> {
+    node: wire::catalog_json::Node<'a>,
+    service: wire::catalog_json::Service<'a>,
+    checks: Option<Vec<wire::catalog_json::Check<'a>>>,
 }
 
 #[derive(Debug, Serialize)]
@@ -93,7 +102,7 @@ pub(super) async fn execute(ctx: RequestContext, name: &str) -> Result<Reply, Ap
     let nodes = found
         .iter()
         .zip(&rows)
-        .map(|(instance, (node, service))| service_health(node, service, instance));
+        .map(|(instance, (node, service))| instance_response(node, service, instance));
     let response = ExecuteResponse {
         service: &service.service,
         nodes: nodes.collect(),
@@ -101,13 +110,10 @@ pub(super) async fn execute(ctx: RequestContext, name: &str) -> Result<Reply, Ap
         datacenter,
         peer_name: "",
         failovers: failover.attempts,
-        read: query_meta,
+        read: query_meta.with_results_filtered(reader.has_filtered_rows() && !reader.is_anonymous()),
     };
-    Ok(with_cache_headers(
-        &ctx,
-        &reader,
-        Reply::json(&response).with_meta(meta),
-    ))
+    let reply = reader.mark_if_filtered(Reply::json(&response).with_meta(meta));
+    Ok(with_cache_headers(&ctx, &reader, reply))
 }
 
 /// Executes a query in its failover datacenters. `secret` is the query's own token. If it is empty, the caller's applies.
@@ -120,7 +126,7 @@ async fn fail_over(
         .filter(|secret| !secret.is_empty())
         .unwrap_or(ctx.secret_for_servers());
     let lookup = DnsLookup {
-        token: (ctx.api.token_for_other_datacenters(Some(secret.to_owned()))).unwrap_or_default(),
+        token: (ctx.api.token_for_other_datacenters(Some(secret.to_owned())).await).unwrap_or_default(),
         max_stale_ms: (ctx.read_options()?.consistency == Consistency::Stale).then_some(u64::MAX),
         ..DnsLookup::default()
     };
@@ -169,16 +175,15 @@ async fn resolve(
     Ok((query_meta, meta, Arc::clone(row), definition))
 }
 
-fn service_health<'a>(
+fn instance_response<'a>(
     node: &'a NodeRow,
     service: &'a ServiceRow,
     instance: &Instance<'a>,
-) -> wire::catalog_json::ServiceHealth<'a> {
-    wire::catalog_json::ServiceHealth {
+) -> InstanceResponse<'a> {
+    let checks = (instance.checks.iter()).map(|check| wire::catalog_json::Check::from_row(check));
+    InstanceResponse {
         node: wire::catalog_json::Node::from_row(node),
-        service: wire::catalog_json::Service::for_list(service),
-        checks: (instance.checks.iter())
-            .map(|check| wire::catalog_json::Check::for_list(check))
-            .collect(),
+        service: wire::catalog_json::Service::from_row(service),
+        checks: (!instance.checks.is_empty()).then(|| checks.collect()),
     }
 }
