@@ -27,7 +27,7 @@ fn copy_dir(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Copies the data directory of a running agent, as a disk snapshot would.
-fn clone_data_dir(original: &Server) -> Result<PathBuf> {
+pub(crate) fn clone_data_dir(original: &Server) -> Result<PathBuf> {
     let copy = original.temp_dir().join("copy");
     original.pause()?;
     let copied = copy_dir(original.data_dir(), &copy);

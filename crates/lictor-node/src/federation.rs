@@ -8,13 +8,14 @@ pub(crate) mod operator;
 pub(crate) mod remote_datacenter;
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use lictor_core::{
-    ClusterMembership, FEDERATION_CLUSTER_VERSION, UNREACHABLE_AFTER, WAN_TICK, WanContext, WanDiscovery,
-    WanEffect, WanSettings,
+    ClusterMembership, FEDERATION_CLUSTER_VERSION, OTHER_CLUSTER_MESSAGE, UNREACHABLE_AFTER, WAN_TICK,
+    WanContext, WanDiscovery, WanEffect, WanSettings,
 };
 use lictor_peer::{Peers, RemotePeer, WanConnection};
 use lictor_proto::RaftId;
@@ -58,6 +59,12 @@ pub enum FederationRefused {
     /// The server has not loaded or received the state of its cluster.
     #[error("the server of datacenter {0} is still starting")]
     Starting(String),
+    /// The other cluster has been recovered from a copy of one that still runs.
+    #[error(
+        "{OTHER_CLUSTER_MESSAGE} {0}, and is still running; a cluster that was recovered from it \
+         can replace it only after it has stopped"
+    )]
+    PredecessorIsRunning(String),
     /// The other cluster cannot be recorded under its name.
     #[error(transparent)]
     Datacenter(#[from] lictor_core::DatacenterRefused),
@@ -75,6 +82,8 @@ pub(crate) struct Federation {
     published: ArcSwap<Published>,
     /// The connections for greetings and lookups, by address.
     connections: Mutex<HashMap<String, Arc<WanConnection>>>,
+    /// Whether the latest lookup of `retry_join_wan` has found no address.
+    has_unresolved_seeds: AtomicBool,
     /// Notified after each step.
     stepped: Notify,
 }
@@ -100,6 +109,7 @@ impl Federation {
             address: OnceLock::new(),
             published: ArcSwap::default(),
             connections: Mutex::default(),
+            has_unresolved_seeds: AtomicBool::new(false),
             stepped: Notify::new(),
         })
     }
@@ -143,10 +153,17 @@ impl Federation {
     }
 
     /// Checks a server of another datacenter, whichever side has dialed.
-    pub(crate) fn admit(&self, remote: &RemotePeer) -> Result<(), FederationRefused> {
+    pub(crate) fn admit(self: &Arc<Self>, remote: &RemotePeer) -> Result<(), FederationRefused> {
         let membership = self.check_enabled()?;
         let cluster = remote.cluster.map(|cluster| cluster.0).unwrap_or_default();
-        Ok((membership.federation()).admits(&remote.identity.datacenter, cluster.as_bytes())?)
+        let name = &remote.identity.datacenter;
+        membership.federation().admits(name, cluster.as_bytes())?;
+        // An operator who rehearses a recovery on a copy of a data directory starts a successor that knows this datacenter.
+        let link = self.current().datacenters.get(name).map(|known| known.link());
+        if link.is_some_and(|link| link.cluster_id != cluster.as_bytes() && link.may_have_leader()) {
+            return Err(FederationRefused::PredecessorIsRunning(name.clone()));
+        }
+        Ok(())
     }
 
     fn check_enabled(&self) -> Result<Arc<ClusterMembership>, FederationRefused> {
@@ -296,6 +313,7 @@ async fn resolve_seeds(federation: Weak<Federation>, seeds: impl JoinAddresses) 
         if !has_resolved || this.step(|discovery, _| discovery.has_joined_all()) != Some(true) {
             let addresses = seeds.resolve().await;
             has_resolved = !addresses.is_empty();
+            this.has_unresolved_seeds.store(!has_resolved, Ordering::Relaxed);
             this.step(|discovery, _| discovery.set_seeds(addresses));
         }
         let is_alone = this.published.load().datacenters.is_empty();

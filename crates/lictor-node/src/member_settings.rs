@@ -15,6 +15,7 @@ use lictor_proto::v1::{
 };
 use prost::Message as _;
 
+use crate::federation::Federation;
 use crate::published_state::Replica;
 use crate::transport::{Transport, rpc_kind};
 
@@ -41,13 +42,19 @@ pub struct MemberReport {
 pub(crate) struct SettingsCollector {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
+    federation: Arc<Federation>,
 }
 
 impl SettingsCollector {
-    pub(crate) fn new(replica: &Arc<Replica>, transport: &Arc<Transport>) -> Arc<Self> {
+    pub(crate) fn new(
+        replica: &Arc<Replica>,
+        transport: &Arc<Transport>,
+        federation: &Arc<Federation>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             replica: Arc::clone(replica),
             transport: Arc::clone(transport),
+            federation: Arc::clone(federation),
         })
     }
 
@@ -107,7 +114,11 @@ impl SettingsCollector {
                 settings: Some(settings),
             });
         MemberSettingsReply {
-            server: self.replica.settings.get(),
+            server: self.replica.settings.get().map(|settings| MemberSettings {
+                datacenters: self.federation.contacts(),
+                wan_join_failures: self.federation.join_failures(),
+                ..settings
+            }),
             agents: requested.collect(),
         }
     }

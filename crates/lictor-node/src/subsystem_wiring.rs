@@ -71,7 +71,7 @@ impl Subsystems {
         let members = Members::new(&replica, &transport, &proposer);
         let federation = Federation::new(&replica, &transport, &members);
         let keyrings = Keyrings::new(&replica, &transport);
-        let settings = SettingsCollector::new(&replica, &transport);
+        let settings = SettingsCollector::new(&replica, &transport, &federation);
         let broadcasts = Broadcasts::new(&transport);
         let agents = AgentService::new(&replica, &transport, &reads, &proposer, &keyrings, &broadcasts);
         let issuer = CertificateIssuer::new(&replica, &transport, &reads, &agents);

@@ -338,6 +338,26 @@ fn recovered_datacenter_replaces_its_predecessor() -> Result<()> {
 }
 
 #[test]
+fn recovered_copy_does_not_replace_a_datacenter_that_runs() -> Result<()> {
+    federated(&[1, 1], |federation| {
+        let (one, two) = (federation.server(1, 0), federation.server(2, 0));
+        let data_dir = crate::identity::clone_data_dir(two)?;
+        let output = run_binary(&["recover", &data_dir.display().to_string()])?;
+        ensure!(output.status.success(), "{output:?}");
+
+        let copy = Server::start_with(ServerOptions {
+            hcl: format!("{OPEN} datacenter = \"dc2\""),
+            data_dir: Some(data_dir),
+            ..ServerOptions::default()
+        })?;
+
+        await_response(&copy, "/v1/kv/a?dc=dc1", 500, "is still running")?;
+        put(one, "/v1/kv/a?dc=dc2", "1")?;
+        expect(&two.get("/v1/kv/a")?, 200, "")
+    })
+}
+
+#[test]
 fn restore_neither_imports_nor_drops_datacenters() -> Result<()> {
     federated(&[1, 1], |federation| {
         let (one, staging) = (

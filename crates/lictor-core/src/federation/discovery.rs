@@ -187,6 +187,23 @@ impl WanDiscovery {
                 .all(|datacenter| self.is_joined(datacenter.as_deref()))
     }
 
+    /// Returns the configured addresses that lead to no listed datacenter, each with the error of its latest attempt.
+    pub fn failed_seeds<'a>(
+        &'a self,
+        table: &'a FederationTable,
+    ) -> impl Iterator<Item = (&'a str, &'a str)> {
+        self.seeds.iter().filter_map(|(address, datacenter)| {
+            let contact = self
+                .contacts
+                .get(address)
+                .filter(|contact| contact.failures > 0)?;
+            let is_known = |name: &String| *name == self.settings.datacenter || self.links.contains_key(name);
+            let is_listed = datacenter.as_ref().is_some_and(is_known)
+                || table.listed().any(|row| has_address(row, address));
+            (!is_listed).then(|| (address.as_str(), contact.refusal.as_deref().unwrap_or("timeout")))
+        })
+    }
+
     /// Makes all further descriptions say that this server has left.
     pub fn leave(&mut self) {
         self.is_leaving = true;

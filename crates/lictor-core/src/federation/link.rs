@@ -108,6 +108,15 @@ impl DatacenterLink {
             && !self.unreachable.contains(&raft_id)
     }
 
+    /// Returns whether this cluster may still grant locks, because it has a leader or has not been asked yet.
+    pub fn may_have_leader(&self) -> bool {
+        match self.status {
+            LinkStatus::Searching => true,
+            LinkStatus::Up(_) => self.has_leader,
+            LinkStatus::Silent | LinkStatus::Down => false,
+        }
+    }
+
     pub(super) fn generation(&self) -> u64 {
         self.generation
     }

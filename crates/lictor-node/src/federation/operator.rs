@@ -1,16 +1,20 @@
-//! Joining and leaving a federation, and the removal of another datacenter's servers.
+//! Joining and leaving a federation, reports on it, and the removal of another datacenter's servers.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
 use lictor_core::{GreetingResult, ProposeError};
 use lictor_proto::v1::federation_change::Change;
-use lictor_proto::v1::{FederationChange, WanRemoval, WanServer};
+use lictor_proto::v1::{DatacenterContact, FederationChange, WanJoinFailure, WanRemoval, WanServer};
 
 use crate::federation::greetings::RECORD_TIMEOUT;
 use crate::federation::{Federation, FederationRefused};
 use crate::membership::join_command::{JoinError, join_each_address};
 use crate::write::Precondition;
+
+/// Maximum number of addresses that [`Federation::join_failures`] returns.
+const JOIN_FAILURES_MAX: usize = 16;
 
 /// A server of another datacenter, for the member list.
 #[derive(Debug, Clone)]
@@ -96,6 +100,54 @@ impl Federation {
             })
         });
         members.collect()
+    }
+
+    /// Returns this server's observations of each listed datacenter, ordered by name.
+    pub(crate) fn contacts(self: &Arc<Self>) -> Vec<DatacenterContact> {
+        let membership = self.replica.membership();
+        let contact = |name: &String| {
+            let Some(datacenter) = self.datacenter(name) else {
+                let error = format!(
+                    "{} on this server, because ports.serf_wan is -1",
+                    FederationRefused::Disabled
+                );
+                return self.address().is_none().then(|| DatacenterContact {
+                    name: name.clone(),
+                    error,
+                    ..DatacenterContact::default()
+                });
+            };
+            let link = datacenter.link();
+            let error = || link.last_refusal.clone().unwrap_or_else(|| "timeout".to_owned());
+            Some(DatacenterContact {
+                name: name.clone(),
+                error: datacenter.outage().map(|_| error()).unwrap_or_default(),
+                has_leader: link.chosen().map(|_| link.has_leader),
+                round_trip_us: link.round_trip.and_then(|time| time.as_micros().try_into().ok()),
+            })
+        };
+        membership
+            .federation()
+            .listed()
+            .filter_map(|row| contact(&row.name))
+            .collect()
+    }
+
+    /// Returns the addresses in `retry_join_wan` that lead to no listed datacenter.
+    pub(crate) fn join_failures(&self) -> Vec<WanJoinFailure> {
+        let failure = |(address, error): (&str, &str)| WanJoinFailure {
+            address: address.to_owned(),
+            error: error.to_owned(),
+        };
+        if self.has_unresolved_seeds.load(Ordering::Relaxed) {
+            return vec![failure(("", "its names and providers yield no address"))];
+        }
+        let (Some(discovery), membership) = (self.discovery.get(), self.replica.membership()) else {
+            return Vec::new();
+        };
+        let discovery = discovery.lock();
+        let failed = discovery.failed_seeds(membership.federation());
+        failed.take(JOIN_FAILURES_MAX).map(failure).collect()
     }
 
     /// Marks a server of another datacenter as having left. With `prune`, forgets it.

@@ -124,6 +124,12 @@ impl RemoteDatacenter {
             return;
         }
         let mut observed = self.link.write();
+        if observed.link.cluster_id != link.cluster_id {
+            tracing::warn!(
+                datacenter = &*self.name,
+                "a recovered cluster has replaced datacenter"
+            );
+        }
         observed.link.clone_from(link);
         let is_lost = matches!(link.status, LinkStatus::Silent | LinkStatus::Down);
         if link.status != LinkStatus::Searching
