@@ -8,14 +8,17 @@ use lictor_sim::invariants::linearizability::{self, Action, Operation, Value, Ve
 use lictor_sim::invariants::{Acquisition, FencingChecker, LockChecker};
 
 use crate::history::{
-    AGENTS, Cursor, DELIVERY_TIME, History, Key, MS, Read, SECOND, SESSION_TTL, Time, View, all_keys, overlap,
+    Cursor, DELIVERY_TIME, History, Key, MS, REMOTE, REMOTE_AGENT, Read, SECOND, SERVERS, SESSION_TTL, Time,
+    View, all_keys, overlap,
 };
-use crate::{counters, lock_commands};
+use crate::{counters, lock_commands, remote};
 
 /// The time after which a request fails if there is no leader.
 const NO_LEADER_TIMEOUT: Time = 7 * SECOND;
 /// The time that a server may need to notice that it has no leader: two election timeouts.
 const DETECTION_TIME: Time = 1200 * MS;
+/// The time that a server of `dc2` adds to the wait of a query before it gives up on `dc1`. A client agent adds twice as much.
+const DISTANCE_GRACE: Time = 2 * SECOND;
 /// Allowance for delays that the probes miss, because they are short or affect only one thread.
 const SLACK: Time = SECOND;
 
@@ -39,8 +42,10 @@ pub(crate) enum Violation {
     BackupGap,
     /// A counter shows that a write was applied twice, or that its client got the result of a repeat.
     NotExactlyOnce,
-    /// A request failed at a healthy member while only one server was faulty.
+    /// A request failed at a healthy member while only one process or the link between the datacenters was faulty.
     FailedRequest,
+    /// A client in `dc2` got a 404 or an empty list for data that always exists.
+    FailureAsAbsence,
 }
 
 /// The evidence for each kind of violation.
@@ -63,6 +68,9 @@ pub(crate) fn check(history: &History) -> (Violations, usize) {
     }
     for evidence in counters::failed_requests(history) {
         checker.report(Violation::FailedRequest, evidence);
+    }
+    for evidence in remote::false_absences(history) {
+        checker.report(Violation::FailureAsAbsence, evidence);
     }
     let undecided = all_keys().filter(|&key| !checker.check_linearizable(key)).count();
     for read in &history.reads {
@@ -261,8 +269,14 @@ impl<'a> Checker<'a> {
 
     fn check_deadline(&mut self, read: &Read) {
         let during = read.sent..read.received;
-        let mut limit = read.wait + read.wait / 16;
         let was_healthy = self.history.was_healthy(read.endpoint, &during);
+        let wait = match read.endpoint {
+            _ if was_healthy || read.cursor == Cursor::None => read.wait,
+            REMOTE_AGENT => read.wait + 2 * DISTANCE_GRACE,
+            endpoint if REMOTE.contains(&endpoint) => read.wait + DISTANCE_GRACE,
+            _ => read.wait,
+        };
+        let mut limit = wait + wait / 16;
         if read.cursor == Cursor::None || !was_healthy {
             limit = limit.max(NO_LEADER_TIMEOUT);
         }
@@ -277,9 +291,15 @@ impl<'a> Checker<'a> {
     }
 
     /// A watcher without `?stale` stops waiting at a server that has no leader. A client agent that can reach
-    /// another server may keep the watcher waiting instead, but not with an outdated copy.
+    /// another server may keep the watcher waiting instead, but not with an outdated copy. So may an endpoint of `dc2`.
+    /// If its link is cut, all watchers stop waiting.
     fn check_cut_off(&mut self, read: &Read) {
-        for cut_off in self.history.cut_offs.iter().filter(|_| !read.is_stale) {
+        for cut_off in self
+            .history
+            .cut_offs
+            .iter()
+            .filter(|it| !read.is_stale || it.is_link_cut)
+        {
             let silence = read.waiting_since.max(cut_off.during.start)..read.received.min(cut_off.during.end);
             let limit =
                 NO_LEADER_TIMEOUT + DETECTION_TIME + SLACK + self.history.stalled(read.endpoint, &silence);
@@ -287,7 +307,8 @@ impl<'a> Checker<'a> {
                 continue;
             }
             let window = silence.end - limit..silence.end;
-            let is_misled = AGENTS.contains(&read.endpoint)
+            let is_misled = !SERVERS.contains(&read.endpoint)
+                && !read.is_stale
                 && self.outdated(&read.held, &window).is_some()
                 && !self.has_ambiguous_index(read, &window);
             if is_misled || cut_off.endpoints.contains(&read.endpoint) {
@@ -321,7 +342,7 @@ impl<'a> Checker<'a> {
     }
 
     /// A watcher's position changes with its result, even across a restore. Its indexes go back only across a
-    /// restore, or if it reads with `?stale` through a client agent, which may change servers.
+    /// restore, or if it reads with `?stale` through a client agent or `dc2`, which may change servers.
     fn check_watchers_advance(&mut self) {
         let mut previous = BTreeMap::new();
         for read in self.history.reads.iter().filter(|read| read.error.is_none()) {
@@ -343,7 +364,7 @@ impl<'a> Checker<'a> {
                 .restores
                 .iter()
                 .any(|it| overlap(&it.during, &between))
-                || read.is_stale && AGENTS.contains(&read.endpoint);
+                || read.is_stale && !SERVERS.contains(&read.endpoint);
             if went_back && !may_go_back {
                 self.report(
                     Violation::IndexWentBack,
@@ -406,7 +427,8 @@ mod tests {
 
     use super::Violation::*;
     use super::*;
-    use crate::history::{CutOff, Group, Hold, Restore, Row};
+    use crate::history::{AGENTS, CutOff, Group, Hold, Restore, Row};
+    use crate::remote::PermanentRead;
 
     const KEY: Key = (Group::Hot, 0);
 
@@ -581,6 +603,21 @@ mod tests {
     }
 
     #[test]
+    fn remote_query_has_a_later_deadline_only_during_an_outage() {
+        let ended = |at, endpoint, is_healthy: bool| {
+            let mut history = history([with(query(30..at, 2), |read| read.endpoint = endpoint)]);
+            history.health[endpoint].healthy.truncate(is_healthy.into());
+            found(&history)
+        };
+        assert_eq!(ended(42, REMOTE.start, true), [MissedDeadline]);
+        assert_eq!(ended(42, AGENTS.start, false), [MissedDeadline]);
+        assert_eq!(ended(43, REMOTE.start, false), []);
+        assert_eq!(ended(44, REMOTE.start, false), [MissedDeadline]);
+        assert_eq!(ended(45, REMOTE_AGENT, false), []);
+        assert_eq!(ended(46, REMOTE_AGENT, false), [MissedDeadline]);
+    }
+
+    #[test]
     fn silent_stream_at_a_cut_off_server_is_detected() {
         let ended = |at, is_stale, endpoint| {
             let mut history = history([with(query(5..at, 1), |read| {
@@ -590,6 +627,7 @@ mod tests {
             history.health[0].healthy.clear();
             history.cut_offs.push(CutOff {
                 endpoints: vec![0],
+                is_link_cut: false,
                 during: seconds(15..50),
             });
             found(&history)
@@ -599,6 +637,51 @@ mod tests {
         assert_eq!(ended(26, false, 0), [CutOffWatcherNotNotified]);
         assert_eq!(ended(26, false, AGENTS.start), []);
         assert_eq!(ended(33, false, AGENTS.start), [CutOffWatcherNotNotified]);
+    }
+
+    #[test]
+    fn even_a_stale_stream_must_end_if_the_link_is_cut() {
+        let ended = |at, is_link_cut| {
+            let mut history = history([with(query(25..at, 2), |read| {
+                read.held = std::mem::take(&mut read.view);
+                (read.cursor, read.is_stale, read.endpoint) = (Cursor::Event, true, REMOTE.start);
+            })]);
+            history.cut_offs.push(CutOff {
+                endpoints: REMOTE.collect(),
+                is_link_cut,
+                during: seconds(30..50),
+            });
+            found(&history)
+        };
+        assert_eq!(ended(38, true), []);
+        assert_eq!(ended(41, false), []);
+        assert_eq!(ended(41, true), [CutOffWatcherNotNotified]);
+    }
+
+    #[test]
+    fn remote_read_that_misses_an_acknowledged_write_is_detected_during_an_outage() {
+        let mut history = history([with(query(30..30, 1), |read| read.endpoint = REMOTE_AGENT)]);
+        history.health[REMOTE_AGENT].healthy.clear();
+        assert_eq!(found(&history), [NotLinearizable, OutdatedResult]);
+    }
+
+    #[test]
+    fn failure_that_looks_like_missing_data_is_detected() {
+        for (status, body, expected) in [
+            (200, r#"["permanent/key"]"#, vec![]),
+            (500, "Remote DC has no server currently reachable", vec![]),
+            (404, "", vec![FailureAsAbsence]),
+            (200, "[]", vec![FailureAsAbsence]),
+            (200, "null", vec![FailureAsAbsence]),
+        ] {
+            let mut history = history([]);
+            history.permanent_reads.push(PermanentRead {
+                status,
+                body: body.to_owned(),
+                ..PermanentRead::default()
+            });
+            assert_eq!(found(&history), expected, "{status} {body}");
+        }
     }
 
     #[test]
@@ -619,6 +702,7 @@ mod tests {
     fn second_holder_and_decreasing_token_are_detected() {
         let hold = |id: u8, at: u64| Hold {
             session: SessionId([id; 16]),
+            is_remote: id == 2,
             token: Some(id.into()),
             lifetime: seconds(at..at + 1),
             acquire: seconds(at..at),

@@ -11,8 +11,9 @@ use serde_json::json;
 
 use crate::epoch::{Epoch, empty_view};
 use crate::history::{
-    AGENTS, ENDPOINTS, Group, Hold, Key, MS, PROBE_INTERVAL, Read, SECOND, SESSION_TTL, Time,
+    AGENTS, ENDPOINTS, Group, Hold, Key, MS, PROBE_INTERVAL, REMOTE, Read, SECOND, SESSION_TTL, Time,
 };
+use crate::remote::in_dc1;
 
 /// The query parameters of the three consistency modes.
 pub(crate) const MODES: [&str; 3] = ["default", "consistent", "stale"];
@@ -78,7 +79,7 @@ pub(crate) fn write_and_read(epoch: &Epoch, mut rng: Rng, group: Group, pause_ma
             }
         };
         if is_acknowledged {
-            epoch.count(kind);
+            epoch.count_at(endpoint, kind);
         }
     }
 }
@@ -107,24 +108,24 @@ pub(crate) fn list_own_write(epoch: &Epoch, mut rng: Rng, key: Key) {
     }
 }
 
-/// Competes for the epoch's lock, with a new session for each turn.
-pub(crate) fn lock(epoch: &Epoch, mut rng: Rng) {
+/// Competes for the epoch's lock through the endpoints of one datacenter, with a new session for each turn.
+pub(crate) fn lock(epoch: &Epoch, mut rng: Rng, endpoints: &Range<usize>) {
     while epoch.pace(rng.below(500 * MS)) {
-        if let Some(hold) = hold_lock(epoch, &mut rng) {
+        if let Some(hold) = hold_lock(epoch, &mut rng, endpoints) {
             epoch.history().holds.push(hold);
         }
     }
 }
 
-fn hold_lock(epoch: &Epoch, rng: &mut Rng) -> Option<Hold> {
+fn hold_lock(epoch: &Epoch, rng: &mut Rng, endpoints: &Range<usize>) -> Option<Hold> {
     let put = |rng: &mut Rng, target: &str, body: &str| -> (Range<Time>, Option<Response>) {
-        let mut client = epoch
-            .client(rng.pick(ENDPOINTS))
-            .with_timeout(Duration::from_secs(2));
+        let endpoint = rng.pick(endpoints.clone());
+        let mut client = epoch.client(endpoint).with_timeout(Duration::from_secs(2));
         let sent = epoch.now();
-        let response = client.put(target, body).ok();
+        let response = client.put(&in_dc1(endpoint, target), body).ok();
         (sent..epoch.now(), response)
     };
+    // A session from `dc2` names no node, so it belongs to none.
     let settings = json!({"TTL": format!("{SESSION_TTL}us"), "LockDelay": "0s", "NodeChecks": []});
     let (created, response) = put(rng, "/v1/session/create", &settings.to_string());
     let session = SessionId::parse(response?.json().ok()?["ID"].as_str()?)?;
@@ -136,9 +137,10 @@ fn hold_lock(epoch: &Epoch, rng: &mut Rng) -> Option<Hold> {
         put(rng, &destroy, "");
         return None;
     };
-    epoch.count(kind);
+    epoch.count_at(endpoints.start, kind);
     let mut hold = Hold {
         session,
+        is_remote: *endpoints == REMOTE,
         token: response
             .header("X-Lictor-Fencing-Token")
             .and_then(|token| token.parse().ok()),
@@ -157,7 +159,7 @@ fn hold_lock(epoch: &Epoch, rng: &mut Rng) -> Option<Hold> {
         match response.map(|response| response.status) {
             Some(200) => {
                 hold.renewed = during.start;
-                epoch.count("renew");
+                epoch.count_at(endpoints.start, "renew");
             }
             Some(404) => {
                 hold.expired = Some(during.end);
@@ -178,9 +180,9 @@ fn hold_lock(epoch: &Epoch, rng: &mut Rng) -> Option<Hold> {
 /// Records the periods in which an endpoint serves consistent reads promptly.
 pub(crate) fn probe_health(epoch: &Epoch, endpoint: usize) {
     let mut previous = None;
-    probe(epoch, endpoint, "/v1/kv/probe?consistent", |during, status| {
-        let is_delayed =
-            AGENTS.contains(&endpoint) && during.start < epoch.agents_delayed_until.load(Ordering::Relaxed);
+    let target = in_dc1(endpoint, "/v1/kv/probe?consistent");
+    probe(epoch, endpoint, &target, |during, status| {
+        let is_delayed = during.start < epoch.delayed_until[endpoint].load(Ordering::Relaxed);
         let next = (status == Some(404) && !is_delayed).then_some(during);
         if let (Some(previous), Some(next)) = (&previous, &next) {
             epoch.history().health[endpoint].on_probes(previous, next);

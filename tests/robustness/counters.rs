@@ -1,4 +1,4 @@
-//! Counters that reveal a write that is applied twice, and the check that a fault of one server fails no request elsewhere.
+//! Counters that reveal a write that is applied twice, and the check that a fault of one server or link fails no request elsewhere.
 //!
 //! Each counter has a single client. Its check-and-set can therefore fail only if the first attempt has succeeded. Its value
 //! can go back only if an earlier write is applied again.
@@ -10,6 +10,7 @@ use lictor_tests::{Client, Response, Rng};
 
 use crate::epoch::Epoch;
 use crate::history::{Cursor, DELIVERY_TIME, History, MS, Time, overlap};
+use crate::remote::in_dc1;
 
 /// An increment that did not go as expected.
 #[derive(Debug)]
@@ -21,10 +22,11 @@ pub(crate) struct Anomaly {
     description: String,
 }
 
-/// A period in which only `server` was faulty.
+/// A period in which only one process, or only the link between the datacenters, was faulty.
 #[derive(Debug)]
 pub(crate) struct SingleFault {
-    pub(crate) server: usize,
+    /// The endpoints at which requests may fail.
+    pub(crate) affected: Vec<usize>,
     pub(crate) during: Range<Time>,
 }
 
@@ -39,9 +41,9 @@ pub(crate) fn run(epoch: &Epoch, endpoint: usize, mut rng: Rng) {
                 return;
             }
             let start = epoch.now();
-            let (is_failure, description) = match increment(&mut client, &target, count) {
+            let (is_failure, description) = match increment(&mut client, endpoint, &target, count) {
                 Ok(None) => {
-                    epoch.count("increment");
+                    epoch.count_at(endpoint, "increment");
                     previous_start = start;
                     continue;
                 }
@@ -60,7 +62,7 @@ pub(crate) fn run(epoch: &Epoch, endpoint: usize, mut rng: Rng) {
 }
 
 /// Reads a counter that must be at `count`, and writes the next number. Returns a description of a wrong result.
-fn increment(client: &mut Client, target: &str, count: u64) -> Result<Option<String>> {
+fn increment(client: &mut Client, endpoint: usize, target: &str, count: u64) -> Result<Option<String>> {
     let accept = |response: Response| {
         ensure!(
             matches!(response.status, 200 | 404),
@@ -70,7 +72,7 @@ fn increment(client: &mut Client, target: &str, count: u64) -> Result<Option<Str
         );
         Ok(response)
     };
-    let read = accept(client.get(target)?)?;
+    let read = accept(client.get(&in_dc1(endpoint, target))?)?;
     let (found, index) = match read.status {
         404 => (b"0".to_vec(), 0.into()),
         _ => (read.value()?, read.entry()?["ModifyIndex"].clone()),
@@ -87,7 +89,10 @@ fn increment(client: &mut Client, target: &str, count: u64) -> Result<Option<Str
     } else {
         format!("?cas={index}")
     };
-    let written = accept(client.put(&format!("{target}{cas}"), (count + 1).to_string())?)?;
+    let written = accept(client.put(
+        &in_dc1(endpoint, &format!("{target}{cas}")),
+        (count + 1).to_string(),
+    )?)?;
     Ok((!written.is_true()).then(|| format!("the check-and-set of increment {} failed", count + 1)))
 }
 
@@ -113,7 +118,7 @@ pub(crate) fn wrong_results(history: &History) -> Vec<String> {
         .collect()
 }
 
-/// Returns the requests that failed at a healthy endpoint, while only one server was faulty. Streams may end.
+/// Returns the requests that failed at a healthy endpoint, during a single fault. Streams may end.
 pub(crate) fn failed_requests(history: &History) -> Vec<String> {
     let of_counters = history.anomalies.iter().filter(|it| it.is_failure);
     let of_counters = of_counters.map(|it| (it.endpoint, it.during.clone(), &it.description));
@@ -126,7 +131,7 @@ pub(crate) fn failed_requests(history: &History) -> Vec<String> {
             let fault = history.single_faults.iter().find(|fault| {
                 // An older request may have suffered from the previous fault.
                 let is_recent = during.start + DELIVERY_TIME >= fault.during.start;
-                fault.server != endpoint && is_recent && fault.during.contains(&during.end)
+                !fault.affected.contains(&endpoint) && is_recent && fault.during.contains(&during.end)
             })?;
             Some(format!(
                 "{error}: at endpoint {endpoint} in {during:?}, under {fault:?}"
@@ -153,7 +158,7 @@ fn only_a_restore_or_the_faulty_server_excuses_an_anomaly() {
     );
 
     history.single_faults.push(SingleFault {
-        server: 0,
+        affected: vec![0],
         during: 15..30,
     });
     history.restores.push(crate::history::Restore {

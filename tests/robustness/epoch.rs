@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
@@ -13,8 +14,9 @@ use lictor_sim::invariants::linearizability::Action;
 use lictor_tests::{Client, Response};
 use serde_json::{Value, json};
 
-use crate::history::{History, Key, MS, Read, Row, SERVERS, Time, View, all_keys};
+use crate::history::{ENDPOINTS, History, Key, MS, REMOTE, Read, Row, SERVERS, Time, View, all_keys};
 use crate::lock_commands::Locks;
+use crate::remote::in_dc1;
 
 /// Longer than every deadline, so that a request that times out has missed its deadline.
 pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(25);
@@ -24,6 +26,8 @@ pub(crate) const BALLAST: &str = "WithBallast/ballast";
 pub(crate) const VALUES_RECEIVED: &str = "values received";
 /// The count of the reads that the servers' value stores served.
 pub(crate) const STORE_READS: &str = "value store reads";
+/// The error for a request that was not sent to another datacenter.
+const UNREACHABLE: &str = "Remote DC has no server currently reachable";
 
 pub(crate) struct Epoch {
     /// Each epoch has its own keys, so a delayed write cannot disturb the next epoch.
@@ -33,9 +37,9 @@ pub(crate) struct Epoch {
     pub(crate) is_quiet: AtomicBool,
     /// Suspends each watcher after its next response or event.
     pub(crate) suspend_watchers: AtomicBool,
-    /// The time until which dropped packets may still delay some connections of a client agent. Its probes use
-    /// another connection than its watchers, so they do not measure that.
-    pub(crate) agents_delayed_until: AtomicU64,
+    /// For each endpoint that forwards its requests, the time until which dropped packets may still delay some of its
+    /// connections. Its probes use another connection than its watchers, so they do not measure that.
+    pub(crate) delayed_until: [AtomicU64; ENDPOINTS.end],
     pub(crate) locks: Locks,
     pub(crate) stop_clients: AtomicBool,
     pub(crate) stop_probes: AtomicBool,
@@ -54,7 +58,7 @@ impl Epoch {
             endpoints,
             is_quiet: AtomicBool::new(false),
             suspend_watchers: AtomicBool::new(false),
-            agents_delayed_until: AtomicU64::new(0),
+            delayed_until: Default::default(),
             locks: Locks::default(),
             stop_clients: AtomicBool::new(false),
             stop_probes: AtomicBool::new(false),
@@ -90,12 +94,24 @@ impl Epoch {
         false
     }
 
+    pub(crate) fn set_delayed_until(&self, endpoints: Range<usize>, until: Time) {
+        for delayed_until in &self.delayed_until[endpoints] {
+            delayed_until.store(until, Ordering::Relaxed);
+        }
+    }
+
     pub(crate) fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn count(&self, kind: impl Into<String>) {
         *self.history().counts.entry(kind.into()).or_default() += 1;
+    }
+
+    /// Counts an operation. Those of the clients in `dc2` have their own counts.
+    pub(crate) fn count_at(&self, endpoint: usize, kind: &str) {
+        let place = if REMOTE.contains(&endpoint) { "remote " } else { "" };
+        self.count(format!("{place}{kind}"));
     }
 
     /// Returns the number of reads that a server's value store has served since the process started.
@@ -166,7 +182,7 @@ impl Epoch {
         let sent = self.now();
         let response = self
             .client(endpoint)
-            .request(method, target, &[], body.as_bytes());
+            .request(method, &in_dc1(endpoint, target), &[], body.as_bytes());
         let received = self.now();
         if had_no_effect(&response) {
             return false;
@@ -218,7 +234,7 @@ impl Epoch {
     pub(crate) fn read(&self, client: &mut Client, mut read: Read, view: View) -> Option<Read> {
         read.sent = self.now();
         read.waiting_since = read.sent;
-        let response = client.get(&read.target);
+        let response = client.get(&in_dc1(read.endpoint, &read.target));
         read.received = self.now();
         match response {
             Ok(response) if response.status == 429 || response.status >= 500 => {
@@ -292,7 +308,9 @@ pub(crate) fn empty_view(keys: impl IntoIterator<Item = Key>) -> View {
 /// Returns whether a write certainly was not applied, according to `docs/concepts/consistency.md`.
 pub(crate) fn had_no_effect(response: &Result<Response>) -> bool {
     match response {
-        Ok(response) => response.status == 429 || response.text() == "No cluster leader",
+        Ok(response) => {
+            response.status == 429 || ["No cluster leader", UNREACHABLE].contains(&&*response.text())
+        }
         Err(error) => error
             .downcast_ref::<io::Error>()
             .is_some_and(|it| it.kind() == io::ErrorKind::ConnectionRefused),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{Write as _, stderr};
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -14,10 +15,11 @@ use serde_json::json;
 use crate::counters::SingleFault;
 use crate::epoch::{BALLAST, Epoch, empty_view, had_no_effect};
 use crate::history::{
-    AGENTS, BACKUP_RESTART_TIME, Cursor, CutOff, DELIVERY_TIME, ENDPOINTS, Group, MS, Read, Restore, SECOND,
-    SERVERS, Time, View, all_keys,
+    AGENTS, BACKUP_RESTART_TIME, Cursor, CutOff, DELIVERY_TIME, ENDPOINTS, Group, MS, REMOTE, REMOTE_AGENT,
+    REMOTE_SERVERS, Read, Restore, SECOND, SERVERS, Time, View, all_keys,
 };
 use crate::lock_commands;
+use crate::remote::{self, in_dc1};
 
 /// Timeout for the cluster to work again after a fault has ended.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -30,7 +32,7 @@ pub(crate) enum Fault {
     KillAgent,
     PauseServer,
     PauseAgent,
-    /// Separates a server from the other servers, and sometimes from the client agents.
+    /// Separates a server from the other servers, and sometimes from the client agents and `dc2`.
     IsolateServer,
     /// Drops the packets in some directions between any of the processes.
     DropLinks,
@@ -46,9 +48,19 @@ pub(crate) enum Fault {
     RestoreUnwatched,
     /// Restores a new snapshot of this cluster, and kills a server while its snapshot agent starts a new backup.
     InterruptBackup,
+    /// Drops all packets between the datacenters, but ends before waiting queries fail.
+    CutLinkBriefly,
+    /// Drops all packets between the datacenters until every request has failed.
+    CutLink,
+    /// Separates `dc2` from a server of `dc1` to which it forwards requests.
+    CutDestinationServer,
+    /// Separates one server of `dc2` from `dc1`.
+    CutOriginServer,
+    /// Kills a server of `dc2`, which leaves that datacenter without a leader.
+    KillOriginServer,
 }
 
-pub(crate) const FAULTS: [Fault; 12] = [
+pub(crate) const FAULTS: [Fault; 17] = [
     Fault::KillServer,
     Fault::KillAgent,
     Fault::PauseServer,
@@ -61,6 +73,11 @@ pub(crate) const FAULTS: [Fault; 12] = [
     Fault::RestoreForeign,
     Fault::RestoreUnwatched,
     Fault::InterruptBackup,
+    Fault::CutLinkBriefly,
+    Fault::CutLink,
+    Fault::CutDestinationServer,
+    Fault::CutOriginServer,
+    Fault::KillOriginServer,
 ];
 
 struct Snapshot {
@@ -92,7 +109,7 @@ impl Injector<'_> {
             self.epoch
                 .is_quiet
                 .fetch_or(self.rng.below(2) == 0, Ordering::Relaxed);
-            self.await_recovery()
+            self.await_recovery(fault)
                 .with_context(|| format!("the cluster did not recover from {fault:?}"))?;
             self.epoch.pace(DELIVERY_TIME + 700 * MS);
             self.epoch.is_quiet.store(false, Ordering::Relaxed);
@@ -119,13 +136,6 @@ impl Injector<'_> {
             epoch.pace(short);
             Ok(())
         };
-        let cut_off = |endpoints| {
-            let start = epoch.now();
-            epoch.pace(LONG_FAULT);
-            let during = start..epoch.now();
-            epoch.history().cut_offs.push(CutOff { endpoints, during });
-            Ok(())
-        };
         let start = epoch.now();
         let result = match fault {
             Fault::KillServer => self.while_killed(&[server], hold),
@@ -138,9 +148,8 @@ impl Injector<'_> {
                 } else {
                     ENDPOINTS
                 };
-                let peers = peers.filter(|&peer| peer != server);
-                let links: Vec<_> = peers.flat_map(|peer| [(server, peer), (peer, server)]).collect();
-                self.while_dropping(&links, |_| cut_off(vec![server]))
+                let links = links_between(server..server + 1, &peers);
+                self.while_dropping(&links, |this| this.cut_off(vec![server], false))
             }
             Fault::DropLinks => {
                 let all = ENDPOINTS.flat_map(|from| SERVERS.map(move |to| (from, to)));
@@ -149,7 +158,9 @@ impl Injector<'_> {
                 self.while_dropping(&links, hold)
             }
             Fault::VanishConnections => self.vanish_connections(server),
-            Fault::LoseQuorum => self.while_killed(&others, |_| cut_off(AGENTS.chain([server]).collect())),
+            Fault::LoseQuorum => self.while_killed(&others, |this| {
+                this.cut_off(AGENTS.chain(REMOTE).chain([server]).collect(), false)
+            }),
             Fault::RestoreOwn => {
                 let killed = &others[..self.rng.pick(0..2)];
                 self.while_killed(killed, |this| this.restore(server, snapshot, false))
@@ -163,16 +174,90 @@ impl Injector<'_> {
             }
             Fault::RestoreUnwatched => self.restore_unwatched(server),
             Fault::InterruptBackup => self.interrupt_backup(server, short),
+            Fault::CutLinkBriefly
+            | Fault::CutLink
+            | Fault::CutDestinationServer
+            | Fault::CutOriginServer
+            | Fault::KillOriginServer => self.disturb_dc2(fault, short),
         };
         if matches!(
             fault,
             Fault::KillServer | Fault::PauseServer | Fault::IsolateServer
         ) {
-            // The next fault starts later than this.
-            let during = start..epoch.now() + DELIVERY_TIME;
-            epoch.history().single_faults.push(SingleFault { server, during });
+            self.record_single_fault(vec![server], start);
         }
         result
+    }
+
+    /// Injects a fault that only the clients in `dc2` may notice.
+    fn disturb_dc2(&mut self, fault: Fault, short: Time) -> Result<()> {
+        let (epoch, start, origin) = (self.epoch, self.epoch.now(), self.rng.pick(REMOTE_SERVERS));
+        // This may outlast the 4 seconds after which new requests fail.
+        let hold = |_: &mut Self| {
+            epoch.pace(500 * MS + 2 * short);
+            Ok(())
+        };
+        let affected = match fault {
+            Fault::CutLinkBriefly => {
+                self.while_dropping(&links_between(SERVERS, &REMOTE_SERVERS), hold)?;
+                REMOTE.collect()
+            }
+            Fault::CutLink => {
+                let links = links_between(SERVERS, &REMOTE_SERVERS);
+                self.while_dropping(&links, |this| this.cut_off(REMOTE.collect(), true))?;
+                REMOTE.collect()
+            }
+            Fault::CutDestinationServer => {
+                let server = self.destination_of(origin)?;
+                self.while_dropping(&links_between(server..server + 1, &REMOTE_SERVERS), hold)?;
+                Vec::new()
+            }
+            Fault::CutOriginServer => {
+                self.while_dropping(&links_between(origin..origin + 1, &SERVERS), hold)?;
+                // The client agent keeps using a server that responds, even with errors.
+                vec![origin, REMOTE_AGENT]
+            }
+            _ => {
+                self.while_killed(&[origin], hold)?;
+                vec![origin]
+            }
+        };
+        self.record_single_fault(affected, start);
+        Ok(())
+    }
+
+    /// Returns the server of `dc1` to whose WAN port a server of `dc2` has the most connections.
+    fn destination_of(&self, origin: usize) -> Result<usize> {
+        let flows = self.network.flows(origin)?;
+        let connections = |server: &usize| {
+            let node = self.cluster.server(*server).node_config();
+            let address = (node.address, node.serf_wan_port).into();
+            flows.iter().filter(|flow| flow.peer == address).count()
+        };
+        SERVERS.max_by_key(connections).context("there is no server")
+    }
+
+    fn record_single_fault(&self, affected: Vec<usize>, start: Time) {
+        // The next fault starts later than this.
+        let during = start..self.epoch.now() + DELIVERY_TIME;
+        self.epoch
+            .history()
+            .single_faults
+            .push(SingleFault { affected, during });
+    }
+
+    /// Holds a fault for so long that the watchers at `endpoints` must be notified.
+    fn cut_off(&self, endpoints: Vec<usize>, is_link_cut: bool) -> Result<()> {
+        let start = self.epoch.now();
+        self.epoch.pace(LONG_FAULT);
+        let cut_off = CutOff {
+            endpoints,
+            is_link_cut,
+            during: start..self.epoch.now(),
+        };
+        self.log(&format!("  {cut_off:?}"))?;
+        self.epoch.history().cut_offs.push(cut_off);
+        Ok(())
     }
 
     fn vanish_connections(&mut self, server: usize) -> Result<()> {
@@ -181,7 +266,7 @@ impl Injector<'_> {
         let lock = locks.current.fetch_add(1, Ordering::Relaxed) + 1;
         locks.is_pinned.store(true, Ordering::Relaxed);
         let result = wait_until("a job to start", RECOVERY_TIMEOUT, || {
-            Ok(AGENTS
+            Ok(lock_commands::HOSTS
                 .into_iter()
                 .find(|host| locks.started[*host].load(Ordering::Relaxed) == lock))
         })
@@ -198,7 +283,7 @@ impl Injector<'_> {
                     .iter()
                     .any(|endpoint| endpoint.ip() == flow.peer.ip())
             });
-            epoch.agents_delayed_until.store(Time::MAX, Ordering::Relaxed);
+            epoch.set_delayed_until(AGENTS.start..REMOTE.end, Time::MAX);
             self.network.flow_rules("add", &flows)?;
             self.log(&format!("  dropping {} connections of {hosts:?}", flows.len()))?;
             let (target, sent) = (
@@ -211,7 +296,7 @@ impl Injector<'_> {
             let during = sent..epoch.now();
             epoch.history().lock_deletions.push((lock, during));
             epoch.pace(LONG_FAULT + SECOND);
-            epoch.agents_delayed_until.store(epoch.now(), Ordering::Relaxed);
+            epoch.set_delayed_until(AGENTS.start..REMOTE.end, epoch.now());
             self.network.flow_rules("del", &flows)
         });
         locks.is_pinned.store(false, Ordering::Relaxed);
@@ -291,10 +376,14 @@ impl Injector<'_> {
         during: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
         let (epoch, start) = (self.epoch, self.epoch.now());
-        let affects_agents = links.iter().any(|(from, _)| AGENTS.contains(from));
-        let delay_agents =
-            |until| affects_agents.then(|| epoch.agents_delayed_until.store(until, Ordering::Relaxed));
-        delay_agents(Time::MAX);
+        let delay = |until| {
+            for endpoints in [AGENTS, REMOTE] {
+                if links.iter().any(|(from, _)| endpoints.contains(from)) {
+                    epoch.set_delayed_until(endpoints, until);
+                }
+            }
+        };
+        delay(Time::MAX);
         links
             .iter()
             .try_for_each(|&(from, to)| self.network.drop_rule("add", from, to))?;
@@ -306,7 +395,7 @@ impl Injector<'_> {
         // TCP doubles its retransmission timeout, so a connection can stay silent for as long again. After a long
         // fault, the agent has closed the connection.
         let end = epoch.now();
-        delay_agents(end + (end - start).min(LONG_FAULT / 2));
+        delay(end + (end - start).min(LONG_FAULT / 2));
         Ok(())
     }
 
@@ -317,8 +406,9 @@ impl Injector<'_> {
         self.cluster.server(victim).signal(Signal::CONT)
     }
 
-    /// Waits until every endpoint accepts a write.
-    fn await_recovery(&mut self) -> Result<()> {
+    /// Waits until every endpoint accepts a write. After a cut of the link, a client in `dc2` must also get the lock.
+    fn await_recovery(&mut self, fault: Fault) -> Result<()> {
+        let ended = self.epoch.now();
         self.log("  ended")?;
         for endpoint in ENDPOINTS {
             ensure!(
@@ -327,7 +417,12 @@ impl Injector<'_> {
             );
             let mut client = self.epoch.client(endpoint);
             retry(&format!("a write at endpoint {endpoint}"), || {
-                Ok(client.put("/v1/kv/recovered", "")?.is_true())
+                Ok(client.put(&in_dc1(endpoint, "/v1/kv/recovered"), "")?.is_true())
+            })?;
+        }
+        if matches!(fault, Fault::CutLink | Fault::CutLinkBriefly) {
+            retry("a client in dc2 to acquire the lock", || {
+                Ok(remote::has_acquired_since(&self.epoch.history(), ended))
             })?;
         }
         self.log("  recovered")
@@ -345,7 +440,10 @@ impl Injector<'_> {
     fn save(&mut self) -> Result<Snapshot> {
         let (endpoint, sent) = (self.rng.pick(ENDPOINTS), self.epoch.now());
         let file = wait_until("a snapshot to be saved", RECOVERY_TIMEOUT, || {
-            let response = self.epoch.client(endpoint).get("/v1/snapshot")?;
+            let response = self
+                .epoch
+                .client(endpoint)
+                .get(&in_dc1(endpoint, "/v1/snapshot"))?;
             Ok((response.status == 200).then_some(response.body))
         })?;
         let received = self.epoch.now();
@@ -401,6 +499,7 @@ impl Injector<'_> {
             last_index += 1;
         }
         write_ballast(self.epoch, &mut client)?;
+        remote::write_permanent_data(&mut client)?;
         let view = contents(self.epoch, &scratch)?;
         for (own, foreign) in own
             .values()
@@ -448,6 +547,15 @@ impl Injector<'_> {
             Ok(acknowledged.is_some())
         })
     }
+}
+
+/// Returns both directions of the links between two sets of hosts.
+fn links_between(hosts: Range<usize>, peers: &Range<usize>) -> Vec<(usize, usize)> {
+    let pairs = hosts.flat_map(|host| peers.clone().map(move |peer| (host, peer)));
+    pairs
+        .filter(|(a, b)| a != b)
+        .flat_map(|(a, b)| [(a, b), (b, a)])
+        .collect()
 }
 
 fn retry(description: &str, mut attempt: impl FnMut() -> Result<bool>) -> Result<()> {

@@ -9,16 +9,22 @@ use lictor_sim::invariants::linearizability::{Action, Operation};
 
 use crate::counters::{Anomaly, SingleFault};
 use crate::lock_commands::Job;
+use crate::remote::PermanentRead;
 
 /// Microseconds, usually since the start of the epoch.
 pub(crate) type Time = u64;
 pub(crate) const MS: Time = 1000;
 pub(crate) const SECOND: Time = 1000 * MS;
 
-/// Endpoints are numbered. The servers come first, and the client agents follow.
+/// Endpoints are numbered. The servers of `dc1` come first, and its client agents follow.
 pub(crate) const SERVERS: Range<usize> = 0..3;
 pub(crate) const AGENTS: Range<usize> = 3..5;
-pub(crate) const ENDPOINTS: Range<usize> = 0..5;
+pub(crate) const LOCAL: Range<usize> = 0..5;
+/// The endpoints of `dc2`. Their clients send every request to `dc1`, which has all data.
+pub(crate) const REMOTE: Range<usize> = 5..8;
+pub(crate) const REMOTE_SERVERS: Range<usize> = 5..7;
+pub(crate) const REMOTE_AGENT: usize = 7;
+pub(crate) const ENDPOINTS: Range<usize> = 0..8;
 
 /// The pause between two probes of an endpoint.
 pub(crate) const PROBE_INTERVAL: Time = 150 * MS;
@@ -125,6 +131,8 @@ pub(crate) const SESSION_TTL: Time = 2 * SECOND;
 #[derive(Debug, Clone)]
 pub(crate) struct Hold {
     pub(crate) session: SessionId,
+    /// Whether the client is in `dc2`.
+    pub(crate) is_remote: bool,
     pub(crate) token: Option<u64>,
     /// From the request that created the session to the last response about it.
     pub(crate) lifetime: Range<Time>,
@@ -150,6 +158,8 @@ pub(crate) struct Restore {
 #[derive(Debug, Clone)]
 pub(crate) struct CutOff {
     pub(crate) endpoints: Vec<usize>,
+    /// Whether they could reach no server of `dc1` at all, so that even stale reads must fail.
+    pub(crate) is_link_cut: bool,
     pub(crate) during: Range<Time>,
 }
 
@@ -183,6 +193,7 @@ pub(crate) struct History {
     pub(crate) reads: Vec<Read>,
     pub(crate) holds: Vec<Hold>,
     pub(crate) jobs: Vec<Job>,
+    pub(crate) permanent_reads: Vec<PermanentRead>,
     pub(crate) anomalies: Vec<Anomaly>,
     pub(crate) single_faults: Vec<SingleFault>,
     /// For each forced release of a lock of the jobs, its number and the time from the request to its acknowledgement.
@@ -212,10 +223,14 @@ impl History {
         self.writes.push((key, operation));
     }
 
-    /// Returns the health of the processes that can serve a request. A client agent may use any server.
+    /// Returns the health of the processes that can serve a request. A client agent may use any server of its datacenter, and
+    /// a server of `dc2` any server of `dc1`.
     fn path(&self, endpoint: usize) -> impl Iterator<Item = &Health> {
-        let is_on_path =
-            move |other: &usize| *other == endpoint || AGENTS.contains(&endpoint) && SERVERS.contains(other);
+        let is_on_path = move |other: &usize| {
+            *other == endpoint
+                || !SERVERS.contains(&endpoint) && SERVERS.contains(other)
+                || endpoint == REMOTE_AGENT && REMOTE_SERVERS.contains(other)
+        };
         ENDPOINTS.filter(is_on_path).map(|other| &self.health[other])
     }
 

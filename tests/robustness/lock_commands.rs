@@ -1,6 +1,7 @@
 //! Runs jobs under `lictor lock`, and checks that they exclude each other and stop when their lock is lost.
 //!
 //! Each command runs on the host of a client agent and uses an endpoint on another host, so its connections can vanish.
+//! The commands in `dc2` compete for the same lock, with `-datacenter`.
 
 use std::ops::Range;
 use std::process::{Child, Stdio};
@@ -11,8 +12,12 @@ use anyhow::{Context as _, Result};
 use lictor_tests::{Cli, Network, Rng};
 
 use crate::epoch::Epoch;
-use crate::history::{ENDPOINTS, History, MS, SECOND, SERVERS, Time};
+use crate::history::{
+    AGENTS, ENDPOINTS, History, LOCAL, MS, REMOTE_AGENT, REMOTE_SERVERS, SECOND, SERVERS, Time,
+};
 
+/// The hosts on which commands run.
+pub(crate) const HOSTS: [usize; 3] = [AGENTS.start, AGENTS.start + 1, REMOTE_AGENT];
 /// The promised time from the loss of a lock to the SIGTERM of its job.
 pub(crate) const STOP_TIME: Time = 9 * SECOND;
 /// Prints one byte when it starts and one when it gets SIGTERM. It also ends when its input is closed.
@@ -59,13 +64,24 @@ pub(crate) fn run(epoch: &Epoch, network: &Network, host: usize, mut rng: Rng) {
 }
 
 fn run_command(epoch: &Epoch, network: &Network, host: usize, rng: &mut Rng) -> Result<()> {
-    let endpoint = (host + rng.pick(1..ENDPOINTS.end)) % ENDPOINTS.end;
+    let (endpoint, flags): (_, &[_]) = if host == REMOTE_AGENT {
+        (rng.pick(REMOTE_SERVERS), &["-datacenter=dc1"])
+    } else {
+        ((host + rng.pick(1..LOCAL.end)) % LOCAL.end, &[])
+    };
     let cli = Cli {
         path: lictor_tests::binary()?,
         address: epoch.endpoints[endpoint].to_string(),
     };
     let (lock, spawned) = (epoch.locks.current.load(Ordering::Relaxed), epoch.now());
-    let command = cli.command(&["lock", "-timeout=3s", "-pass-stdin", &prefix(epoch, lock), SCRIPT]);
+    let command = cli.command(
+        &[
+            &["lock", "-timeout=3s", "-pass-stdin"],
+            flags,
+            &[&prefix(epoch, lock), SCRIPT],
+        ]
+        .concat(),
+    );
     let mut command = network.on_host(host, &command)?;
     let mut child = command
         .stdin(Stdio::piped())
@@ -91,6 +107,9 @@ fn run_command(epoch: &Epoch, network: &Network, host: usize, rng: &mut Rng) -> 
         } else {
             "job finished"
         });
+        if host == REMOTE_AGENT {
+            epoch.count("remote job");
+        }
     }
     // This closes the job's input first.
     child.wait()?;

@@ -1,8 +1,10 @@
 //! Runs three servers and two client agents under random faults, records the clients' requests, and checks the
-//! history for linearizability, mutual exclusion, fencing and the guarantees of watches and backups.
+//! history for linearizability, mutual exclusion, fencing and the guarantees of watches and backups. A second datacenter
+//! has two servers and a client agent. Its clients use the keys and locks of the first, across a link that is cut at times.
 //!
 //! ```text
 //! epoch ─┬─ clients, watchers ── requests ──┐
+//!        ├─ remote ── permanent reads ──────┤
 //!        ├─ counters ── anomalies ──────────┤
 //!        ├─ lock commands ── jobs ──────────┤
 //!        ├─ faults ── every kind once ──────┼──> history ──> checks
@@ -10,7 +12,7 @@
 //!        └─ probes ── health and stalls ────┘
 //! ```
 //!
-//! An epoch takes about 100 s. Its history is then checked and dropped, and the next epoch uses the same
+//! An epoch takes two to three minutes. Its history is then checked and dropped, and the next epoch uses the same
 //! cluster. `ROBUSTNESS_SECONDS` sets the duration (default 60; `make soak` runs for an hour). `ROBUSTNESS_SEED`
 //! repeats the random choices of a run, but not the timing. Times in reports are microseconds into the epoch.
 
@@ -22,6 +24,7 @@ mod epoch;
 mod faults;
 mod history;
 mod lock_commands;
+mod remote;
 mod watchers;
 
 use std::collections::BTreeMap;
@@ -37,7 +40,7 @@ use crate::backups::SnapshotAgent;
 use crate::checks::Violations;
 use crate::epoch::{Epoch, STORE_READS, VALUES_RECEIVED};
 use crate::faults::{FAULTS, Injector};
-use crate::history::{AGENTS, Cursor, ENDPOINTS, Group, History, MS, SECOND, SERVERS, Time};
+use crate::history::{AGENTS, Cursor, ENDPOINTS, Group, History, LOCAL, MS, REMOTE, SECOND, SERVERS, Time};
 use crate::watchers::{FORMS, Route, Watcher};
 
 /// Dead servers stay members, so that a quorum is always two of the three.
@@ -61,7 +64,7 @@ const WRITERS: [(Group, Time); 5] = [
 ];
 
 /// The counted events that every run must have, apart from the faults and the forms of watch.
-const REQUIRED: [&str; 23] = [
+const REQUIRED: [&str; 33] = [
     "increment",
     "get",
     "put",
@@ -85,6 +88,16 @@ const REQUIRED: [&str; 23] = [
     "wait at a healthy endpoint",
     "restore to a time",
     "restore to an index",
+    "remote increment",
+    "remote get",
+    "remote put",
+    "remote queued acquire",
+    "remote renew",
+    "remote watcher notified of a cut-off",
+    "lock passed to dc1",
+    "lock passed to dc2",
+    "remote permanent read",
+    "remote permanent read that failed",
 ];
 
 #[test]
@@ -103,6 +116,7 @@ fn guarantees_hold_under_random_faults() -> Result<()> {
     )?;
     writeln!(stderr(), "ROBUSTNESS_SEED={seed}")?;
     network.cluster(SERVERS.len())?.with_hcl(HCL).run_test(|cluster| {
+        remote::launch_dc2(cluster, HCL)?;
         for agent in AGENTS {
             cluster.launch_with(agent, |options| options.client = true)?;
         }
@@ -112,6 +126,7 @@ fn guarantees_hold_under_random_faults() -> Result<()> {
             cluster.launch_with(server, |options| options.hcl = hcl)?;
         }
         cluster.start()?;
+        remote::prepare(cluster)?;
         let (started, mut rng, mut counts) = (Instant::now(), Rng::new(seed), BTreeMap::<String, u64>::new());
         for number in 1.. {
             writeln!(
@@ -129,7 +144,7 @@ fn guarantees_hold_under_random_faults() -> Result<()> {
                 break;
             }
         }
-        writeln!(stderr(), "{counts:?}")?;
+        writeln!(stderr(), "{counts:?}\n{}", remote::summary(&counts))?;
         let forms = FORMS
             .iter()
             .flat_map(|&form| ENDPOINTS.map(move |endpoint| watchers::kind(form, endpoint)));
@@ -162,37 +177,7 @@ fn run_epoch(number: u64, cluster: &mut Cluster, network: &Network, rng: &mut Rn
             scope.spawn(move || clients::probe_health(epoch, endpoint));
             scope.spawn(move || clients::probe_stalls(epoch, endpoint));
         }
-        let mut threads = Vec::new();
-        for (endpoint, rng) in ENDPOINTS.map(|endpoint| (endpoint, new_rng())) {
-            threads.push(scope.spawn(move || counters::run(epoch, endpoint, rng)));
-        }
-        for (group, pause_max) in WRITERS {
-            let rng = new_rng();
-            threads.push(scope.spawn(move || clients::write_and_read(epoch, rng, group, pause_max)));
-        }
-        for key in Group::WithBallast.keys() {
-            let (rng, lock_rng) = (new_rng(), new_rng());
-            threads.push(scope.spawn(move || clients::list_own_write(epoch, rng, key)));
-            threads.push(scope.spawn(move || clients::lock(epoch, lock_rng)));
-        }
-        for (form, endpoint) in FORMS
-            .into_iter()
-            .flat_map(|form| ENDPOINTS.map(move |endpoint| (form, endpoint)))
-        {
-            for group in [[Group::Hot, Group::Warm][new_rng().pick(0..2)], Group::Cold] {
-                let watcher = Watcher::new(epoch, new_rng(), threads.len(), form, endpoint, group);
-                threads.push(scope.spawn(move || watcher.run()));
-            }
-        }
-        for endpoint in AGENTS.flat_map(|agent| [agent; 4]) {
-            let form = (Route::Key, false, Cursor::Index);
-            let watcher = Watcher::new(epoch, new_rng(), threads.len(), form, endpoint, Group::Idle);
-            threads.push(scope.spawn(move || watcher.run()));
-        }
-        for host in AGENTS {
-            let rng = new_rng();
-            threads.push(scope.spawn(move || lock_commands::run(epoch, network, host, rng)));
-        }
+        let threads = start_clients(epoch, network, scope, &mut new_rng);
         let result = Injector {
             epoch,
             cluster,
@@ -221,10 +206,62 @@ fn run_epoch(number: u64, cluster: &mut Cluster, network: &Network, rng: &mut Rn
         .client(0)
         .delete(&format!("/v1/kv/{}?recurse", epoch.prefix));
     count_checked_waits(epoch);
+    remote::count_handovers(epoch);
     backups
         .iter()
         .try_for_each(|agent| agent.restore_samples(epoch, end, rng))?;
     Ok(std::mem::take(&mut *epoch.history()))
+}
+
+fn start_clients<'scope>(
+    epoch: &'scope Epoch,
+    network: &'scope Network,
+    scope: &'scope thread::Scope<'scope, '_>,
+    mut new_rng: impl FnMut() -> Rng,
+) -> Vec<thread::ScopedJoinHandle<'scope, ()>> {
+    let mut threads = Vec::new();
+    for (endpoint, rng) in ENDPOINTS.map(|endpoint| (endpoint, new_rng())) {
+        threads.push(scope.spawn(move || counters::run(epoch, endpoint, rng)));
+    }
+    for (group, pause_max) in WRITERS {
+        let rng = new_rng();
+        threads.push(scope.spawn(move || clients::write_and_read(epoch, rng, group, pause_max)));
+    }
+    for key in Group::WithBallast.keys() {
+        let (rng, lock_rng) = (new_rng(), new_rng());
+        threads.push(scope.spawn(move || clients::list_own_write(epoch, rng, key)));
+        threads.push(scope.spawn(move || clients::lock(epoch, lock_rng, &LOCAL)));
+    }
+    for (form, endpoint) in FORMS
+        .into_iter()
+        .flat_map(|form| ENDPOINTS.map(move |endpoint| (form, endpoint)))
+    {
+        let mut groups = vec![[Group::Hot, Group::Warm][new_rng().pick(0..2)], Group::Cold];
+        if REMOTE.contains(&endpoint) {
+            groups.swap_remove(new_rng().pick(0..2));
+        }
+        for group in groups {
+            let watcher = Watcher::new(epoch, new_rng(), threads.len(), form, endpoint, group);
+            threads.push(scope.spawn(move || watcher.run()));
+        }
+    }
+    for endpoint in AGENTS.flat_map(|agent| [agent; 4]) {
+        let form = (Route::Key, false, Cursor::Index);
+        let watcher = Watcher::new(epoch, new_rng(), threads.len(), form, endpoint, Group::Idle);
+        threads.push(scope.spawn(move || watcher.run()));
+    }
+    for endpoint in REMOTE {
+        let rng = new_rng();
+        threads.push(scope.spawn(move || remote::read_permanent_data(epoch, endpoint, rng)));
+    }
+    for rng in [new_rng(), new_rng()] {
+        threads.push(scope.spawn(move || clients::lock(epoch, rng, &REMOTE)));
+    }
+    for host in lock_commands::HOSTS {
+        let rng = new_rng();
+        threads.push(scope.spawn(move || lock_commands::run(epoch, network, host, rng)));
+    }
+    threads
 }
 
 /// Counts the waits to which the checks for cut-off and sleeping watchers apply.
@@ -237,18 +274,18 @@ fn count_checked_waits(epoch: &Epoch) {
                 && read.sent < it.during.start
                 && it.during.contains(&read.received)
         };
-        if read.error.is_some() && SERVERS.contains(&read.endpoint) && history.cut_offs.iter().any(is_cut_off)
+        if read.error.is_some() && !AGENTS.contains(&read.endpoint) && history.cut_offs.iter().any(is_cut_off)
         {
-            kinds.push("watcher notified of a cut-off");
+            kinds.push((read.endpoint, "watcher notified of a cut-off"));
         }
         let window = history.last_delivery(read.endpoint, read.received);
         if window.is_some_and(|window| window.start >= read.waiting_since) {
-            kinds.push("wait at a healthy endpoint");
+            kinds.push((read.endpoint, "wait at a healthy endpoint"));
         }
     }
     drop(history);
-    for kind in kinds {
-        epoch.count(kind);
+    for (endpoint, kind) in kinds {
+        epoch.count_at(endpoint, kind);
     }
 }
 

@@ -8,7 +8,10 @@ use lictor_tests::Rng;
 
 use crate::clients::MODES;
 use crate::epoch::{Epoch, empty_view};
-use crate::history::{Cursor, ENDPOINTS, Group, MS, Read, SECOND, SERVERS, Time, View};
+use crate::history::{
+    AGENTS, Cursor, ENDPOINTS, Group, MS, REMOTE_SERVERS, Read, SECOND, SERVERS, Time, View,
+};
+use crate::remote::in_dc1;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Route {
@@ -41,8 +44,12 @@ pub(crate) fn kind((route, is_changed, cursor): Form, endpoint: usize) -> String
     let changed = if is_changed { " ?changed" } else { "" };
     let place = if SERVERS.contains(&endpoint) {
         "server"
-    } else {
+    } else if AGENTS.contains(&endpoint) {
         "agent"
+    } else if REMOTE_SERVERS.contains(&endpoint) {
+        "remote server"
+    } else {
+        "remote agent"
     };
     format!("watch {route:?}{changed} by {cursor:?} at {place}")
 }
@@ -176,7 +183,7 @@ impl<'a> Watcher<'a> {
         // With HTTP/1.0, the body is not chunked.
         let request = format!(
             "GET {} HTTP/1.0\r\nHost: localhost\r\nAccept: text/event-stream\r\n{resume}\r\n",
-            read.target
+            in_dc1(read.endpoint, &read.target)
         );
         stream.write_all(request.as_bytes())?;
         let mut lines = BufReader::new(stream).lines();
