@@ -15,16 +15,16 @@ use crate::bootstrap::await_log_line;
 use crate::{TIMEOUT, with_cluster};
 
 /// The address that the servers advertise. Proxies listen there and relay to the same port of 127.0.0.1.
-const PROXY_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+pub(crate) const PROXY_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 /// A TCP proxy that delays both directions. It stops accepting connections when it is dropped.
-struct DelayingProxy {
+pub(crate) struct DelayingProxy {
     port: u16,
     is_stopped: Arc<AtomicBool>,
 }
 
 impl DelayingProxy {
-    fn start(port: u16, delay: Duration) -> Result<Self> {
+    pub(crate) fn start(port: u16, delay: Duration) -> Result<Self> {
         let listener = TcpListener::bind((PROXY_ADDRESS, port))?;
         let is_stopped = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&is_stopped);

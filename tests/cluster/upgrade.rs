@@ -18,13 +18,17 @@ use crate::{FAST_PROMOTION_HCL, TIMEOUT, ensure_no_failed_writes, verify_histori
 
 /// Returns the binary of the older build to upgrade from (the upgrade baseline), if `$LICTOR_BASELINE` names
 /// one.
-fn baseline_binary() -> Option<PathBuf> {
+pub(crate) fn baseline_binary() -> Option<PathBuf> {
     let path = PathBuf::from(std::env::var_os("LICTOR_BASELINE")?);
     path.exists().then_some(path)
 }
 
 /// Stops a server and restarts it with another executable and the same data directory.
-fn restart_with_binary(cluster: &mut Cluster, number: usize, program: Option<&PathBuf>) -> Result<()> {
+pub(crate) fn restart_with_binary(
+    cluster: &mut Cluster,
+    number: usize,
+    program: Option<&PathBuf>,
+) -> Result<()> {
     cluster.server(number).signal(Signal::TERM)?;
     cluster.server_mut(number).await_exit()?;
     cluster.server_mut(number).relaunch_as(program.cloned())?;
@@ -32,7 +36,7 @@ fn restart_with_binary(cluster: &mut Cluster, number: usize, program: Option<&Pa
     await_healthy(cluster, number)
 }
 
-fn cluster_version(server: &Server) -> Result<u64> {
+pub(crate) fn cluster_version(server: &Server) -> Result<u64> {
     let versions = server.get("/v1/operator/version")?.json()?;
     versions["Level"]
         .as_u64()

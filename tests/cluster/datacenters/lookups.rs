@@ -1,11 +1,17 @@
 //! DNS names with a datacenter, the failover of prepared queries, and `translate_wan_addrs`.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use lictor_tests::{Server, wait_until};
 use serde_json::{Value, json};
 
-use super::{Transport, await_status, expect, in_namespaces, put, register_web, with_and_without_tls};
+use super::{
+    OPEN, Transport, await_status, expect, in_namespaces, on_loopback, put, register_web,
+    with_and_without_tls,
+};
 use crate::TIMEOUT;
+use crate::degraded_clusters::{DelayingProxy, PROXY_ADDRESS};
 use crate::dns::dig_at;
 
 /// Each agent has a host of its own, so all can use one port.
@@ -124,6 +130,66 @@ fn prepared_query_fails_over_only_without_a_healthy_instance(transport: Transpor
         ensure!(execute(agent, "listed")? == json!(["dc1", 0, ["10.1.0.1"]]));
         Ok(())
     })
+}
+
+/// Each of the two other datacenters is the distant one once, so that no order by name or by time of joining can pass.
+#[test]
+fn list_of_datacenters_and_nearest_n_follow_the_round_trip_time() -> Result<()> {
+    const ONE_WAY_DELAY: Duration = Duration::from_millis(150);
+    for (near, far) in [(2, 3), (3, 2)] {
+        on_loopback(&[1, 1, 1], |federation| {
+            let port = federation.cluster_mut(far).node_config_mut(0).serf_wan_port;
+            let _proxy = DelayingProxy::start(port, ONE_WAY_DELAY)?;
+            (1..=3).for_each(|datacenter| federation.add_hcl(datacenter, OPEN));
+            federation.add_hcl(far, &format!("advertise_addr_wan = \"{PROXY_ADDRESS}\""));
+            federation.start()?;
+            let (one, agent) = (
+                federation.server(1, 0),
+                federation.start_client_agent(1, "agent", "")?,
+            );
+            let [near_name, far_name] = [near, far].map(|number| format!("dc{number}"));
+            // The first greetings compete with the start of the servers, so the estimates need some time.
+            wait_until("the round-trip times to show the delay", TIMEOUT, || {
+                let page = one.get("/v1/agent/metrics?format=prometheus")?;
+                let [near, far] = [&near_name, &far_name].map(|name| {
+                    page.metric::<f64>(&format!(
+                        "lictor_datacenter_round_trip_seconds{{destination=\"{name}\"}}"
+                    ))
+                });
+                let (near, far, delay) = (near?, far?, 2.0 * ONE_WAY_DELAY.as_secs_f64());
+                ensure!(
+                    near < delay / 4.0 && far >= delay,
+                    "they are {near} and {far} seconds"
+                );
+                Ok(Some(()))
+            })?;
+            create_query(one, "one", "web", &json!({"NearestN": 1}))?;
+            create_query(one, "two", "web", &json!({"NearestN": 2}))?;
+            create_query(
+                one,
+                "mixed",
+                "web",
+                &json!({"NearestN": 1, "Datacenters": [far_name]}),
+            )?;
+
+            register_web(federation.server(far, 0), "n", "10.0.0.2")?;
+            for origin in [one, &agent] {
+                let listed = origin.get("/v1/catalog/datacenters")?.json()?;
+                ensure!(listed == json!(["dc1", near_name, far_name]), "{listed}");
+                ensure!(execute(origin, "one")? == json!([near_name, 1, []]));
+                ensure!(execute(origin, "two")? == json!([far_name, 2, ["10.0.0.2"]]));
+            }
+            register_web(federation.server(near, 0), "n", "10.0.0.1")?;
+            for query in ["one", "two", "mixed"] {
+                ensure!(
+                    execute(&agent, query)? == json!([near_name, 1, ["10.0.0.1"]]),
+                    "{query}"
+                );
+            }
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 /// Returns the address of the node `n`, and the address and port of its service `web`. All routes must agree on them.
