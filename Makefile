@@ -12,6 +12,8 @@
 # make upgrade       build the commit in tests/upgrade-baseline-commit and run mixed-version clusters
 # make sim           simulate clusters under faults: SEEDS=100 seeds from FROM=1, as many as fit in SIM_SECONDS, or one
 #                    SEED=7 with a trace; each runs in every fault profile, or only in SIM_PROFILE
+# make federation-sim
+#                    simulate the discovery of datacenters under faults, with FEDERATION_SEEDS=2000 seeds
 # make mutations     check that the simulator and the robustness test catch the bugs in tests/mutations, or only those in
 #                    MUTATIONS; needs Python, and root for the robustness test
 # make soak          run the next five targets
@@ -26,6 +28,8 @@
 # make coverage      measure the line coverage of the Rust and conformance tests
 # make openapi       test a server against docs/openapi.yaml with schemathesis; needs Python
 # make differential  send random requests to Consul 1.14 and Lictor and compare the responses; needs Go
+# make differential-datacenters
+#                    the same with two federated datacenters
 # make differential-fixed
 #                    the same with fixed requests, at a server and through a client agent, as in CI
 # make clients       run real Consul clients, or only those in CLIENTS, and update docs/reference/clients.md unless
@@ -88,7 +92,7 @@ TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_c
 
 .PHONY: run check test build install lint doc deps ui proto dist consul upgrade-baseline nightly upgrade sim mutations soak \
     mixed-load rolling-upgrades single-faults robustness large-state fuzz coverage openapi differential differential-fixed clients \
-    deployments hcl x509 sockaddr bench performance-page macos-check
+    differential-datacenters federation-sim deployments hcl x509 sockaddr bench performance-page macos-check
 .DEFAULT_GOAL := build
 
 deps:
@@ -165,6 +169,10 @@ sim: deps
 	    $(if $(SEED),--seed $(SEED),$(if $(SEEDS),--seeds $(SEEDS)) $(if $(FROM),--from $(FROM))) \
 	    $(if $(SIM_SECONDS),--seconds $(SIM_SECONDS))
 
+federation-sim:
+	@scripts/install-deps test
+	LICTOR_FEDERATION_SEEDS=$(or $(FEDERATION_SEEDS),2000) scripts/run-test-stages $@ "$(CARGO_TEST) --test federation"
+
 mutations: deps
 	@scripts/mutations $(MUTATIONS)
 
@@ -206,6 +214,10 @@ openapi: $(if $(LICTOR_BIN),,build)
 differential: $(if $(LICTOR_BIN),,build)
 	tests/peers/install.sh consul $(CACHE)/peers
 	BIN=$(SUITE_BIN) CONSUL=$(CACHE)/peers/consul python3 tests/differential/fuzz.py $(ARGS)
+
+differential-datacenters: $(if $(LICTOR_BIN),,build)
+	tests/peers/install.sh consul $(CACHE)/peers
+	BIN=$(SUITE_BIN) CONSUL=$(CACHE)/peers/consul python3 tests/differential/datacenters.py $(ARGS)
 
 differential-fixed: consul
 	@scripts/install-deps test
