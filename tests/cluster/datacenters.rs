@@ -3,9 +3,11 @@
 mod failures;
 mod joining;
 mod lookups;
+mod operators;
 mod requests;
 mod security;
 mod sessions;
+mod upgrade;
 
 use std::time::{Duration, Instant};
 
