@@ -254,6 +254,32 @@ fn force_leave_retires_a_datacenter_everywhere_and_prune_forgets_it() -> Result<
 }
 
 #[test]
+fn force_leave_wan_without_a_datacenter_removes_no_local_server() -> Result<()> {
+    federated(&[3, 3], |federation| {
+        federation.server_mut(1, 2).kill()?;
+        federation.cluster(1).await_leader(&[0, 1])?;
+        let one = federation.server(1, 0);
+
+        let response = one.put("/v1/agent/force-leave/server-2?wan=1&prune=1", "")?;
+
+        expect(&response, 500, "No node found with name 'server-2'")?;
+        expect(&one.get("/v1/operator/raft/configuration")?, 200, "server-2")
+    })
+}
+
+#[test]
+fn wan_members_at_a_client_agent_give_advice() -> Result<()> {
+    federated(&[1, 1], |federation| {
+        let agent = federation.start_client_agent(1, "agent", "")?;
+
+        let (_, error) = Cli::lictor(&agent)?.failure(&["members", "-wan"])?;
+
+        ensure!(error.contains("set -http-addr to a server"), "{error}");
+        Ok(())
+    })
+}
+
+#[test]
 fn rebuilt_datacenter_is_refused_until_force_leave() -> Result<()> {
     federated(&[1, 1], |federation| {
         put(federation.server(2, 0), "/v1/kv/a", "1")?;

@@ -126,7 +126,11 @@ pub(crate) async fn run(args: &MembersArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let response = client.send(request).await;
     let response = response.and_then(ApiResponse::require_found).map_err(failed)?;
     let mut found = Vec::new();
-    for object in response.json::<Vec<Value>>().map_err(failed)? {
+    // A client agent responds to `?wan` with `null`.
+    let objects = response.json::<Option<Vec<Value>>>().map_err(failed)?;
+    let needs_server =
+        || CommandError("Only servers know the WAN members; set -http-addr to a server".to_owned());
+    for object in objects.ok_or_else(needs_server)? {
         found.push((decode::<Member>(&object)?.with_default_tags(), object));
     }
     if let Some(advice) = &response.no_leader_advice {

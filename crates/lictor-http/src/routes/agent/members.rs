@@ -469,6 +469,14 @@ pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> 
         _ if ctx.caller.foreign().is_some() => return Ok(Reply::empty_json()),
         _ => {}
     }
+    let unknown = || ApiError::internal(format!("agent: No node found with name '{name}'"));
+    // WAN member names have the form `<node>.<datacenter>`. Node names repeat across datacenters, so an operator who forgets
+    // the suffix with `?wan` must not remove a member of this one.
+    let bare = match name.strip_suffix(&format!(".{}", ctx.api.node.identity().datacenter)) {
+        Some(bare) => bare,
+        None if ctx.query().has("wan") => return Err(unknown()),
+        None => &name,
+    };
     if is_target(&ctx.api.agent.own_node()) {
         return Ok(Reply::empty_json());
     }
@@ -481,10 +489,6 @@ pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> 
     if ctx.api.node.left_agents().iter().any(is_target) {
         return Ok(Reply::empty_json());
     }
-    let unknown = || ApiError::internal(format!("agent: No node found with name '{name}'"));
-    // WAN member names have the form `<node>.<datacenter>`.
-    let datacenter = &ctx.api.node.identity().datacenter;
-    let bare = name.strip_suffix(&format!(".{datacenter}")).unwrap_or(&name);
     let membership = ctx.api.node.membership();
     let departed = membership.departed(bare);
     if let Some(id) = departed {
