@@ -226,6 +226,31 @@ fn key_rotation_covers_all_datacenters() -> Result<()> {
 }
 
 #[test]
+fn keyring_reports_different_keys_and_works_once_they_are_the_same() -> Result<()> {
+    on_loopback(&[1, 1], |federation| {
+        let ca = TestCa::new()?;
+        for (at, key) in (1..).zip(KEYS) {
+            let tls = ca.issue_in(&format!("dc{at}"), "server", 0)?;
+            federation.add_hcl(at, &format!("{OPEN} encrypt = \"{key}\"\n{tls}"));
+        }
+        federation.start()?;
+        let (one, two) = (federation.server(1, 0), federation.server(2, 0));
+        expect(&one.get("/v1/operator/keyring")?, 500, "different cluster keys")?;
+
+        let cli = Cli::lictor(two)?;
+        for operation in ["-install", "-use"] {
+            // Each step takes effect in `dc2`, whatever `dc1` responds.
+            cli.run(&["keyring", operation, KEYS[0]])?;
+        }
+
+        for server in [one, two] {
+            expect(&server.get("/v1/operator/keyring")?, 200, KEYS[0])?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn destination_authorizes_with_its_own_tokens() -> Result<()> {
     on_loopback(&[1, 1], |federation| {
         start_with_acls(federation, ["", ""])?;

@@ -22,7 +22,7 @@ use crate::request::acl::{Access, Permit, ReadScope, RequestAuthorizer, Resource
 use crate::request::api_state::ApiState;
 use crate::request::body;
 use crate::request::cache_control::CacheControl;
-use crate::request::datacenters::{DatacenterResponse, SizeLimits, TRANSLATE_PARAM};
+use crate::request::datacenters::{self, DatacenterResponse, SizeLimits, TRANSLATE_PARAM};
 use crate::request::enterprise_params::EnterpriseHeaders;
 use crate::request::form_body;
 use crate::request::position::Cursor;
@@ -502,7 +502,7 @@ impl RequestContext {
         }
         match request.body(body) {
             Ok(request) if self.caller.foreign().is_none() => {
-                self.api.datacenters.send_to_all(&self.api.node, request).await
+                datacenters::send_to_all(&self.api.node, request).await
             }
             _ => Vec::new(),
         }

@@ -29,7 +29,7 @@ use crate::response::quota::Quota;
 pub(crate) const TRANSLATE_PARAM: &str = "lictor-translate-for";
 /// The origin's `kv_max_value_size` and `txn_max_req_len` in bytes, separated by a dot.
 pub(crate) const X_SIZE_LIMITS: HeaderName = HeaderName::from_static("x-lictor-size-limits");
-/// Maximum size of a response that [`Datacenters::send_to_all`] reads.
+/// Maximum size of a response that [`send_to_all`] reads.
 const RESPONSE_MAX_BYTES: usize = 1 << 20;
 
 /// The connections and limits for the requests to one destination.
@@ -61,7 +61,7 @@ pub(crate) struct SizeLimits {
     pub(crate) txn_bytes: usize,
 }
 
-/// The response of one datacenter to [`Datacenters::send_to_all`]: its body if the status is 200, or else an error text.
+/// The response of one datacenter to [`send_to_all`]: its body if the status is 200, or else an error text.
 pub(crate) type DatacenterResponse = (Arc<str>, Result<Bytes, String>);
 
 impl Pool {
@@ -123,30 +123,6 @@ impl Datacenters {
         self.pools.write().retain(|_, pool| pool.is_listed());
     }
 
-    /// Sends a request to all other datacenters at once, and returns their responses. The request must have no further effect
-    /// if it is repeated.
-    pub(crate) async fn send_to_all(
-        &self,
-        node: &NodeReader,
-        request: Request<Bytes>,
-    ) -> Vec<DatacenterResponse> {
-        let (parts, body) = request.into_parts();
-        let (request, body) = (&ForwardedRequest::new(&parts, None, false), &body);
-        let is_read = parts.method == hyper::Method::GET;
-        let datacenters = node.datacenters();
-        let pools = datacenters
-            .iter()
-            .filter_map(|datacenter| Some((datacenter, self.pool(node, datacenter.name())?)));
-        let responses = pools.map(|(datacenter, pool)| async move {
-            let response = match datacenter.outage() {
-                Some(reason) => Err(reason),
-                None => send(&pool, request, (!is_read).then(|| body.clone())).await,
-            };
-            (Arc::clone(datacenter.name()), response)
-        });
-        join_all(responses.collect::<Vec<_>>()).await
-    }
-
     /// Writes the metrics of each other datacenter.
     pub(crate) fn export(&self, node: &NodeReader, encoder: &mut MetricsEncoder) {
         let mut datacenters = node.datacenters();
@@ -206,10 +182,32 @@ impl Datacenters {
     }
 }
 
+/// Sends a request to all other datacenters at once, and returns their responses. The request must have no further effect if it
+/// is repeated.
+pub(crate) async fn send_to_all(node: &NodeReader, request: Request<Bytes>) -> Vec<DatacenterResponse> {
+    let (parts, body) = request.into_parts();
+    let (request, body) = (&ForwardedRequest::new(&parts, None, false), &body);
+    let is_read = parts.method == hyper::Method::GET;
+    let responses = node.datacenters().into_iter().map(|datacenter| async move {
+        let name = Arc::clone(datacenter.name());
+        if let Some(reason) = datacenter.outage() {
+            return (name, Err(reason));
+        }
+        // The handshake decides whether a connection may carry keys. A pooled one may date from before the datacenters got the
+        // same key, and would be refused for as long as other requests keep it open.
+        let proxy = Proxy::new(Destination::datacenter(datacenter), Arc::default());
+        (
+            name,
+            send(&proxy, request, (!is_read).then(|| body.clone())).await,
+        )
+    });
+    join_all(responses.collect::<Vec<_>>()).await
+}
+
 /// Sends a read, or else an idempotent write with this body.
-async fn send(pool: &Pool, request: &ForwardedRequest, body: Option<Bytes>) -> Result<Bytes, String> {
+async fn send(proxy: &Proxy, request: &ForwardedRequest, body: Option<Bytes>) -> Result<Bytes, String> {
     let response = match body {
-        None => pool.proxy.read(RequestClass::Small, request, None).await,
+        None => proxy.read(RequestClass::Small, request, None).await,
         Some(body) => {
             let write = ForwardedWrite {
                 request: request.to_request(),
@@ -219,7 +217,7 @@ async fn send(pool: &Pool, request: &ForwardedRequest, body: Option<Bytes>) -> R
                 arrived: Instant::now(),
                 progress: None,
             };
-            let result = pool.proxy.write(RequestClass::Small, write, None).await;
+            let result = proxy.write(RequestClass::Small, write, None).await;
             result.map(|(response, _)| response)
         }
     };

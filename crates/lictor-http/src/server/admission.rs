@@ -72,6 +72,9 @@ fn check_runs_here(api: &ApiState, route: &Route, caller: &Caller) -> Result<(),
                 route.path
             )))
         }
+        RunsOn::KeyHolder if !may_exchange_keys() && caller.foreign().is_some() => Err(ApiError::forbidden(
+            "Permission denied: the datacenters use different cluster keys; install and use the same key in each",
+        )),
         RunsOn::KeyHolder if !may_exchange_keys() => Err(ApiError::forbidden(
             "Permission denied: the connection between this client agent and its server is not authenticated by a \
              cluster key; send the request to a server, or set encrypt and encrypt_verify_outgoing on the agent",
