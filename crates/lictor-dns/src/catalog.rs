@@ -91,7 +91,7 @@ pub(crate) enum LookupError {
     Busy,
     #[error("the upstream server is starting, or runs a version without DNS")]
     Unsupported,
-    #[error("the upstream server reported: {message}")]
+    #[error("the upstream server or the other datacenter reported: {message}")]
     Upstream { message: String, is_unavailable: bool },
 }
 

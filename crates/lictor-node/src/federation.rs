@@ -62,7 +62,7 @@ pub enum FederationRefused {
     /// The other cluster has been recovered from a copy of one that still runs.
     #[error(
         "{OTHER_CLUSTER_MESSAGE} {0}, and is still running; a cluster that was recovered from it \
-         can replace it only after it has stopped"
+         replaces it only once it is unreachable or has no leader"
     )]
     PredecessorIsRunning(String),
     /// The other cluster cannot be recorded under its name.

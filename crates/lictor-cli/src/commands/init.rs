@@ -265,7 +265,7 @@ fn print_next_steps(cluster: &ClusterPlan<'_>, ui: &mut Ui<'_>) -> std::io::Resu
         ))?,
         Some(FirstDatacenter { name, .. }) => ui.line(format_args!(
             "Created {out}/, with the CA and the cluster key of datacenter {name}, whose servers need no change.\n\
-             Open TCP ports 8300 and 8302 between the servers of all datacenters. Each datacenter has its own ACL tokens.\n"
+             Open TCP port 8302 between the servers of all datacenters. Each datacenter has its own ACL tokens.\n"
         ))?,
     }
     let servers = (1..).zip(&args.bind);

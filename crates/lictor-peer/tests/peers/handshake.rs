@@ -196,7 +196,9 @@ async fn mismatched_clusters_and_datacenters_are_rejected() {
     );
     let text = a.expect_rejection(c.address).await;
     assert!(
-        text.contains("different datacenters: lictor-3 is in dc2, but lictor-1 is in dc1"),
+        text.contains(
+            "different datacenters: lictor-3 is in dc2, but lictor-1 is part of wrong datacenter 'dc1'"
+        ),
         "{text}"
     );
 }

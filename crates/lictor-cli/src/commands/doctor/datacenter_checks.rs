@@ -9,7 +9,7 @@ use super::{Findings, list_names};
 
 /// Part of the error with which a server refuses a second cluster under a known name. That error includes its remedy.
 const NAME_CONFLICT: &str = "another cluster is known as datacenter";
-const CONNECTION_REMEDY: &str = "Check that its servers run, that TCP ports 8300 and 8302 are open between all servers, and \
+const CONNECTION_REMEDY: &str = "Check that its servers run, that TCP port 8302 is open between all servers, and \
                                  that both datacenters have the same cluster key and CA";
 
 #[derive(Deserialize)]
