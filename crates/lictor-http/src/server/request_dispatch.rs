@@ -321,7 +321,10 @@ fn forward(server: &Server, outgoing: Outgoing<'_>, timing: &RequestTiming) -> R
         } else {
             error
         };
-        return api_response(api, error.into_reply(), outgoing.parts.headers);
+        // The trace logs the error.
+        let trace = Trace::forwarded(api, timing.labels, timing.started, false);
+        let response = api_response(api, error.into_reply(), outgoing.parts.headers);
+        return ResponseFuture::Forwarded(Box::pin(response), None, trace);
     };
     let may_block = is_potentially_blocking(&outgoing.parts.uri);
     let trace = Trace::forwarded(api, timing.labels, timing.started, may_block);
