@@ -17,7 +17,7 @@ const WAN_PORT: u16 = 8302;
 /// Maximum length of the name of a federated datacenter.
 const NAME_MAX_BYTES: usize = 63;
 
-/// What a new datacenter needs of the one that has the CA.
+/// The credentials and addresses of the datacenter that has the CA, from which a new one is generated.
 pub(super) struct FirstDatacenter {
     pub(super) name: String,
     pub(super) domain: String,
