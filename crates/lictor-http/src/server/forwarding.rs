@@ -53,12 +53,12 @@ pub(crate) struct Forwarder {
 }
 
 /// An admitted request that is about to be forwarded.
-pub(super) struct Outgoing<'a> {
+pub(super) struct Outgoing {
     pub(super) route: &'static Route,
     pub(super) verb: Verb,
     pub(super) parts: Parts,
     pub(super) body: UnreadBody,
-    pub(super) caller: &'a Caller,
+    pub(super) caller: Caller,
     /// The datacenter that the request is for, if that is another one.
     pub(super) datacenter: Option<Box<str>>,
 }
@@ -105,7 +105,7 @@ impl Forwarder {
     pub(super) fn forward(
         self: &Arc<Self>,
         pool: Arc<Pool>,
-        outgoing: Outgoing<'_>,
+        mut outgoing: Outgoing,
     ) -> BoxFuture<'static, Response<Body>> {
         let Outgoing { route, verb, .. } = outgoing;
         let secret = || context::token(query_of(&outgoing.parts), &outgoing.parts.headers);
@@ -122,28 +122,13 @@ impl Forwarder {
             return exchange.start(outgoing);
         }
         exchange.pool.requests.inc();
-        let caller = outgoing.caller.clone();
-        let Outgoing {
-            mut parts,
-            body,
-            datacenter,
-            ..
-        } = outgoing;
         #[expect(
             clippy::async_yields_async,
             reason = "this future is freed before a blocking query waits"
         )]
         let started = Box::pin(async move {
-            other_datacenter::replace_token(exchange.api(), &caller, &mut parts).await;
-            let caller = &caller;
-            exchange.start(Outgoing {
-                route,
-                verb,
-                parts,
-                body,
-                caller,
-                datacenter,
-            })
+            other_datacenter::replace_token(exchange.api(), &outgoing.caller, &mut outgoing.parts).await;
+            exchange.start(outgoing)
         });
         Box::pin(started.flatten())
     }
@@ -154,7 +139,7 @@ impl Exchange {
         &self.forwarder.api
     }
 
-    fn start(self, outgoing: Outgoing<'_>) -> BoxFuture<'static, Response<Body>> {
+    fn start(self, outgoing: Outgoing) -> BoxFuture<'static, Response<Body>> {
         let token = (self.forwarder.last_results).token_of(&outgoing.parts, outgoing.datacenter.as_deref());
         match outgoing.verb {
             Verb::Get => self.read(&outgoing, token),
@@ -164,7 +149,7 @@ impl Exchange {
 
     fn read(
         self,
-        outgoing: &Outgoing<'_>,
+        outgoing: &Outgoing,
         token: Option<Box<TokenDigest>>,
     ) -> BoxFuture<'static, Response<Body>> {
         let (route, parts, datacenter) = (self.route, &outgoing.parts, outgoing.datacenter.as_deref());
@@ -182,7 +167,7 @@ impl Exchange {
         let mut request =
             ForwardedRequest::new(parts, requested_wait(query).map(|wait| wait + grace), is_stale);
         if self.pool.datacenter.is_some() {
-            other_datacenter::add_origin(&mut request, parts, outgoing.caller);
+            other_datacenter::add_origin(&mut request, parts, &outgoing.caller);
         }
         // A client agent has its own copy of the list and its own last result, so its server passes the response through.
         if outgoing.caller.is_agent()
@@ -220,14 +205,14 @@ impl Exchange {
 
     fn write(
         self,
-        outgoing: Outgoing<'_>,
+        outgoing: Outgoing,
         token: Option<Box<TokenDigest>>,
     ) -> BoxFuture<'static, Response<Body>> {
         let Outgoing {
             verb,
             mut parts,
             body,
-            caller,
+            ref caller,
             datacenter,
             ..
         } = outgoing;

@@ -285,7 +285,7 @@ fn dispatch(
             verb,
             parts,
             body,
-            caller,
+            caller: caller.clone(),
             datacenter,
         };
         return forward(server, outgoing, timing);
@@ -306,8 +306,8 @@ fn dispatch(
 }
 
 /// Forwards a request to a client agent's upstream server, or else to the other datacenter that it names.
-fn forward(server: &Server, outgoing: Outgoing<'_>, timing: &RequestTiming) -> ResponseFuture {
-    let (api, route, caller) = (&server.api, outgoing.route, outgoing.caller);
+fn forward(server: &Server, outgoing: Outgoing, timing: &RequestTiming) -> ResponseFuture {
+    let (api, route, caller) = (&server.api, outgoing.route, &outgoing.caller);
     // A request is never relayed through a third datacenter.
     let named = outgoing
         .datacenter
