@@ -12,12 +12,33 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::process::Signal;
 
+use crate::fault_injection_shim::Shim;
 use crate::{FAST_PROMOTION_HCL, TIMEOUT};
 
 const DISK_BYTES: usize = 200 << 20;
 const VALUE_BYTES: usize = 400_000;
 /// Number of values that add up to one and a half disks.
 const REWRITES: usize = DISK_BYTES * 3 / 2 / VALUE_BYTES;
+
+/// C source of an `LD_PRELOAD` library that prolongs the checkpoint thread's pause between two batches while the `lag`
+/// flag is set.
+const CHECKPOINT_LAG_SHIM: &str = r#"
+#include <string.h>
+#include <sys/prctl.h>
+#include <time.h>
+
+int clock_nanosleep(clockid_t clock, int flags, const struct timespec *time, struct timespec *left) {
+    int (*real)(clockid_t, int, const struct timespec *, struct timespec *) = dlsym(RTLD_NEXT, "clock_nanosleep");
+    char thread[16];
+    prctl(PR_GET_NAME, thread);
+    while (!strcmp(thread, "checkpoint") && is_on("lag")) usleep(5 * 1000);
+    return real(clock, flags, time, left);
+}
+
+int nanosleep(const struct timespec *time, struct timespec *left) {
+    return (errno = clock_nanosleep(CLOCK_MONOTONIC, 0, time, left)) ? -1 : 0;
+}
+"#;
 
 /// A small tmpfs mount.
 struct Disk(SmallDisk);
@@ -347,6 +368,44 @@ fn deleting_data_frees_space_on_a_disk_that_another_program_filled() -> Result<(
             await_ok(server, "DELETE", &format!("/v1/kv/data/{part}/?recurse"))?;
         }
 
+        await_writes(server, true)
+    })
+}
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn deleting_data_frees_space_on_a_disk_that_was_filled_while_the_checkpoint_lagged() -> Result<()> {
+    let Some(shim) = Shim::compile(CHECKPOINT_LAG_SHIM)? else {
+        return skip("needs a C compiler");
+    };
+    with_small_disks(1, DISK_BYTES, |cluster, disks| {
+        cluster.server_mut(0).kill()?;
+        cluster.launch_with(0, |options| {
+            options.data_dir = Some(disks[0].0.path("data"));
+            options.env = shim.env();
+        })?;
+        let server = cluster.server(0);
+        await_writes(server, true)?;
+        shim.set("lag", true)?;
+        // These values are half as large again as the base reserve.
+        let mut client = server.client();
+        for n in 0..100 {
+            ensure!(put(&mut client, &format!("data/{n}"), &random_value()?)?);
+        }
+        let stored_values = || -> Result<u64> {
+            let files = fs::read_dir(disks[0].0.path("data/values"))?;
+            let bytes: Result<u64> = files.map(|file| Ok(file?.metadata()?.len())).sum();
+            Ok(bytes? / VALUE_BYTES as u64)
+        };
+        ensure!(stored_values().unwrap_or(0) < 20, "the checkpoint did not lag");
+
+        disks[0].fill(server, 0)?;
+        shim.set("lag", false)?;
+
+        wait_until("the checkpoint to catch up", TIMEOUT, || {
+            Ok((stored_values()? >= 100).then_some(()))
+        })?;
+        await_ok(server, "DELETE", "/v1/kv/data/?recurse")?;
         await_writes(server, true)
     })
 }

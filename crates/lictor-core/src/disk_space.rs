@@ -16,7 +16,9 @@ const BASE_RESERVE_MAX_BYTES: u64 = 256 << 20;
 /// The most that one compaction of the checkpoint writes before it deletes its inputs.
 const REWRITE_MAX_BYTES: u64 = 512 << 20;
 /// The ballast file covers the write buffers of both stores, which must be flushed before any space can be freed.
-const BALLAST_MAX_BYTES: u64 = 64 << 20;
+const BASE_BALLAST_MAX_BYTES: u64 = 64 << 20;
+/// The ballast file grows in steps of this fraction of its base size, so that it is rarely resized.
+const BALLAST_STEP_FRACTION: u64 = 4;
 /// Space that is never used for entries, so that votes can be persisted and files can be compacted.
 const FLOOR_MAX_BYTES: u64 = 2 << 20;
 /// Below this much spare space, the garbage that the Raft log's store normally tolerates is reclaimed early.
@@ -48,6 +50,8 @@ pub struct DiskUsage {
     pub state_bytes: u64,
     /// Total length of the state's large values, which `state_bytes` excludes.
     pub large_value_bytes: u64,
+    /// Size of the Raft log's entries that the durable checkpoint does not contain yet.
+    pub unflushed_bytes: u64,
 }
 
 impl DiskUsage {
@@ -59,6 +63,7 @@ impl DiskUsage {
         checkpoint_bytes: 0,
         state_bytes: 0,
         large_value_bytes: 0,
+        unflushed_bytes: 0,
     };
 
     /// Returns the free space that a server wants to keep for essential writes, excluding the part that depends
@@ -67,14 +72,14 @@ impl DiskUsage {
         BASE_RESERVE_MAX_BYTES.min(self.total_bytes / 8)
     }
 
-    fn full_ballast_bytes(&self) -> u64 {
-        BALLAST_MAX_BYTES.min(self.base_reserve_bytes())
+    fn base_ballast_bytes(&self) -> u64 {
+        BASE_BALLAST_MAX_BYTES.min(self.base_reserve_bytes())
     }
 
     /// Returns the size of a store's write buffer on this disk, given its size on a large one. Buffers shrink
     /// with the ballast file, so that they can still be flushed after another program has filled the disk.
     pub fn buffer_bytes(&self, normal_bytes: usize) -> usize {
-        let scaled = normal_bytes as u64 * self.full_ballast_bytes() / BALLAST_MAX_BYTES;
+        let scaled = normal_bytes as u64 * self.base_ballast_bytes() / BASE_BALLAST_MAX_BYTES;
         usize::try_from(scaled).unwrap_or(normal_bytes)
     }
 
@@ -134,11 +139,17 @@ impl DiskUsage {
 
     /// Returns the size that the ballast file should have. The file is released as late as possible, because a
     /// program that is still filling the disk would take its space too.
+    ///
+    /// The file grows while the checkpoint lags. The log cannot be compacted before the checkpoint has caught up. If another
+    /// program filled the disk meanwhile, catching up would use the whole reserve, and no delete could be logged.
     pub fn wanted_ballast_bytes(&self, status: DiskStatus) -> u64 {
-        let full_size = self.full_ballast_bytes();
+        let base = self.base_ballast_bytes();
         match status {
-            _ if self.free_bytes < full_size / 2 => 0,
-            DiskStatus::Ok if self.available_bytes() >= 2 * full_size => full_size,
+            _ if self.free_bytes < base / 2 => 0,
+            DiskStatus::Ok if self.available_bytes() >= 2 * base => {
+                let growth = self.unflushed_bytes.min(self.available_bytes() - 2 * base);
+                base + growth - growth % (base / BALLAST_STEP_FRACTION).max(1)
+            }
             _ => self.ballast_bytes,
         }
     }
@@ -194,6 +205,7 @@ mod tests {
             checkpoint_bytes: state_mib * MIB,
             state_bytes: state_mib * MIB,
             large_value_bytes: 0,
+            unflushed_bytes: 0,
         }
     }
 
@@ -260,5 +272,20 @@ mod tests {
         assert_eq!(wanted_mib(100), (DiskStatus::Ok, 50));
         assert_eq!(wanted_mib(30), (DiskStatus::NearlyFull, 16));
         assert_eq!(wanted_mib(0), (DiskStatus::NearlyFull, 0));
+    }
+
+    #[test]
+    fn ballast_grows_with_the_lag_of_the_checkpoint_but_leaves_free_space() {
+        let wanted_mib = |free_mib, unflushed_mib| {
+            let usage = DiskUsage {
+                unflushed_bytes: unflushed_mib * MIB,
+                ..usage(100_000, free_mib, 0)
+            };
+            usage.wanted_ballast_bytes(usage.status(DiskStatus::Ok)) / MIB
+        };
+
+        assert_eq!(wanted_mib(1000, 15), 64);
+        assert_eq!(wanted_mib(1000, 100), 160);
+        assert_eq!(wanted_mib(320, 5000), 256);
     }
 }

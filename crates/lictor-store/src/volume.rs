@@ -67,6 +67,9 @@ impl Volume for DataVolume {
         let mut options = File::options();
         options.write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(&self.ballast)?;
+        if file.metadata()?.len() > bytes {
+            file.set_len(bytes)?;
+        }
         Ok(fallocate(&file, FallocateFlags::empty(), 0, bytes)?)
     }
 }

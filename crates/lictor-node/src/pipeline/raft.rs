@@ -116,6 +116,10 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             .replica
             .raft_status
             .set_disk_status(raft.quorum_disk_status());
+        subsystems
+            .replica
+            .disk
+            .set_unflushed_bytes(raft.unflushed_bytes());
         // Publish the commit index before sending messages. Otherwise a follower could serve a value that a
         // later lease read on the leader does not see.
         subsystems.replica.raft_status.set_raft(

@@ -25,6 +25,8 @@ pub(crate) struct DiskMonitor {
     last: Mutex<Measurement>,
     /// Size of the checkpoint's files, as published by the checkpoint thread.
     checkpoint_bytes: AtomicU64,
+    /// Size of the entries that the checkpoint does not contain yet, as published by the Raft thread.
+    unflushed_bytes: AtomicU64,
     /// Number of bytes that may still be appended to the log before the next measurement.
     unmeasured_bytes_left: AtomicU64,
 }
@@ -47,6 +49,10 @@ impl DiskMonitor {
 
     pub(crate) fn set_checkpoint_bytes(&self, bytes: u64) {
         self.checkpoint_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_unflushed_bytes(&self, bytes: u64) {
+        self.unflushed_bytes.store(bytes, Ordering::Relaxed);
     }
 
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
@@ -108,6 +114,7 @@ impl Replica {
             checkpoint_bytes: monitor.checkpoint_bytes(),
             state_bytes: self.view().size_bytes(),
             large_value_bytes: self.view().large_value_bytes(),
+            unflushed_bytes: monitor.unflushed_bytes.load(Ordering::Relaxed),
             ..last.read(monitor.volume.get())
         };
         let status = usage.status(last.status());

@@ -86,6 +86,11 @@ impl<R: LogReader> Core<R> {
         self.disk.status
     }
 
+    /// Returns the approximate size of the entries that the durable checkpoint does not contain yet.
+    pub fn unflushed_bytes(&self) -> u64 {
+        self.log_size.bytes_between(self.flushed, LogIndex(u64::MAX))
+    }
+
     /// Returns the status that limits new proposals: the best one that this member and a quorum of responsive
     /// voters all have. A minority of full disks therefore does not affect writes.
     pub fn quorum_disk_status(&self) -> DiskStatus {
