@@ -26,12 +26,12 @@ use lictor_proto::LogIndex;
 use lictor_proto::v1::MetaRow;
 use lictor_state::{RowWrite, State, Table, TableRow, ValueLoader, ValueStore, prefix_end};
 use prost::Message;
-use rocksdb::{BoundColumnFamily, DBWithThreadMode, FlushOptions, MultiThreaded, WriteBatch, WriteOptions};
+use rocksdb::{BoundColumnFamily, DBWithThreadMode, FlushOptions, MultiThreaded, WriteBatch};
 
 pub(crate) use self::open::{has_current, to_store_error};
 use crate::values::Inventory;
 use crate::volume::DataVolume;
-use crate::{FORMAT, RocksValueStore, StoreError, ValueOptions, check_writable, corruption};
+use crate::{FORMAT, RocksValueStore, StoreError, ValueOptions, check_writable, corruption, write_stall};
 
 type Db = DBWithThreadMode<MultiThreaded>;
 
@@ -49,7 +49,6 @@ pub struct StateStore {
     path: PathBuf,
     memtables_bytes: usize,
     meta: MetaRow,
-    write_options: WriteOptions,
     /// The last value passed to [`CheckpointStore::conserve_space`]. `None` after an existing checkpoint was
     /// opened, while compaction is suspended until the free space is known.
     is_conserving: Option<bool>,
@@ -181,15 +180,12 @@ impl StateStore {
         let (meta, state) = (loaded.meta.unwrap_or_default(), loaded.state);
         let members = (!meta.conf_state.is_empty()).then(|| meta.conf_state.to_vec());
         let is_installed = meta.installed_index != 0 && meta.installed_index == meta.applied_index;
-        let mut write_options = WriteOptions::default();
-        write_options.disable_wal(true);
         let store = Self {
             db,
             base_path: base_path.to_owned(),
             path: path.clone(),
             memtables_bytes,
             meta,
-            write_options,
             is_conserving: (!existed).then_some(false),
             values: Arc::new(loaded.values),
             has_inline_values: state.large_value_bytes() > 0
@@ -232,8 +228,6 @@ impl StateStore {
         }
         let (db, _) =
             open::open(&path, self.memtables_bytes).map_err(|error| from_error_text(&error.to_string()))?;
-        let mut write_options = WriteOptions::default();
-        write_options.disable_wal(true);
         let mut meta = state.meta();
         meta.format = FORMAT;
         meta.installed_index = meta.applied_index;
@@ -247,7 +241,6 @@ impl StateStore {
             path,
             memtables_bytes: self.memtables_bytes,
             meta,
-            write_options,
             is_conserving: Some(false),
             values: Arc::clone(&self.values),
             has_inline_values: false,
@@ -269,14 +262,16 @@ impl StateStore {
             }
             batch.put_cf(&column, row.key_bytes(), row.value_bytes());
             if batch.size_in_bytes() >= INSTALL_BATCH_BYTES {
-                self.db
-                    .write_opt(std::mem::take(&mut batch), &self.write_options)
-                    .map_err(from_rocksdb_error)?;
+                self.write_batch(&batch)?;
+                batch.clear();
             }
         }
         batch.put_cf(&self.column(Table::Meta)?, b"", self.meta.encode_to_vec());
-        self.db
-            .write_opt(batch, &self.write_options)
+        self.write_batch(&batch)
+    }
+
+    fn write_batch(&self, batch: &WriteBatch) -> Result<(), CheckpointError> {
+        write_stall::write_without_wal(&self.db, || WriteBatch::from_data(batch.data()))
             .map_err(from_rocksdb_error)
     }
 
@@ -324,9 +319,7 @@ impl CheckpointStore for StateStore {
         }
         batch.put_cf(&self.column(Table::Meta)?, b"", meta.encode_to_vec());
         drop(column);
-        self.db
-            .write_opt(batch, &self.write_options)
-            .map_err(from_rocksdb_error)?;
+        self.write_batch(&batch)?;
         self.meta = meta;
         Ok(())
     }

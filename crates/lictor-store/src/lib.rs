@@ -33,6 +33,8 @@ mod verification;
 mod version_check;
 #[cfg(feature = "rocksdb")]
 mod volume;
+#[cfg(feature = "rocksdb")]
+mod write_stall;
 
 #[cfg(feature = "rocksdb")]
 pub use checkpoint::{OpenedState, StateStore};
@@ -54,7 +56,7 @@ pub use verification::VerifiedState;
 /// resumes only once that queue is empty, so retried flushes would keep the database read-only forever.
 #[cfg(feature = "rocksdb")]
 fn check_writable<T: rocksdb::ThreadMode>(db: &rocksdb::DBWithThreadMode<T>) -> Result<(), rocksdb::Error> {
-    db.write_without_wal(rocksdb::WriteBatch::default())
+    write_stall::write_without_wal(db, rocksdb::WriteBatch::default)
 }
 
 /// Returns the options that all RocksDB databases start from.

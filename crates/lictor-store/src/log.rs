@@ -54,7 +54,7 @@ use rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES;
 use rocksdb::{BlockBasedOptions, Cache, DB, DBRecoveryMode, Options, ReadOptions, WriteBatch, WriteOptions};
 
 use crate::volume::DataVolume;
-use crate::{base_options, corruption};
+use crate::{base_options, corruption, write_stall};
 
 const GROUP: u32 = 0;
 /// The number of retired WAL files to keep for recycling.
@@ -341,7 +341,7 @@ impl LogStore for RocksLog {
             last,
             synced_through,
         } = self.recovered;
-        let mut synced_write = WriteOptions::default();
+        let mut synced_write = write_stall::write_options();
         synced_write.set_sync(true);
         let writer = RocksWriter {
             db: Arc::clone(&self.db),
@@ -354,7 +354,7 @@ impl LogStore for RocksLog {
             // RocksDB flushes the entries that it recovers from the WAL, so they are all durable.
             synced: last.index,
             synced_write,
-            plain_write: WriteOptions::default(),
+            plain_write: write_stall::write_options(),
             value: Vec::new(),
         };
         (self.recovered, RocksReader { db: self.db }, writer)
@@ -455,7 +455,10 @@ impl RocksWriter {
         let before = (self.mark, self.truncated, self.last, self.synced);
         let mut deadline = None;
         loop {
-            let result = write(self);
+            let result = write_stall::retry(|| {
+                (self.mark, self.truncated, self.last, self.synced) = before;
+                write(self)
+            });
             let is_full = matches!(&result, Err(LogError::Io { source, .. }) if source.to_string().contains("No space left"));
             if !is_full {
                 return result;
@@ -467,7 +470,6 @@ impl RocksWriter {
             if Instant::now() >= *deadline {
                 return result;
             }
-            (self.mark, self.truncated, self.last, self.synced) = before;
             std::thread::sleep(DISK_FULL_RETRY_DELAY);
         }
     }

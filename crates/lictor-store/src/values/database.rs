@@ -23,7 +23,7 @@ use super::blob_files::{self, BlobFile};
 use super::lock;
 use crate::checkpoint::{has_current, is_disk_full, to_store_error};
 use crate::volume::DataVolume;
-use crate::{StoreError, base_options, check_writable, corruption};
+use crate::{StoreError, base_options, check_writable, corruption, write_stall};
 
 /// The size of the memtable on a large disk, and therefore the size of the largest blob files.
 const MEMTABLE_BYTES: usize = 16 << 20;
@@ -122,10 +122,19 @@ impl Database {
     }
 
     pub(super) fn put(&self, key: ValueKey, value: &[u8]) -> Result<(), ValueError> {
-        let mut batch = WriteBatch::default();
-        batch.put(key.row(INDEX_PREFIX), b"");
-        batch.put(key.row(VALUE_PREFIX), value);
-        self.db.write_without_wal(batch).map_err(write_error)
+        self.write(|batch| {
+            batch.put(key.row(INDEX_PREFIX), b"");
+            batch.put(key.row(VALUE_PREFIX), value);
+        })
+    }
+
+    fn write(&self, fill: impl Fn(&mut WriteBatch)) -> Result<(), ValueError> {
+        let build = || {
+            let mut batch = WriteBatch::default();
+            fill(&mut batch);
+            batch
+        };
+        write_stall::write_without_wal(&self.db, build).map_err(write_error)
     }
 
     pub(super) fn get_cached(&self, key: ValueKey) -> Option<Bytes> {
@@ -159,12 +168,12 @@ impl Database {
         const BATCH_KEYS: usize = 1024;
         let _deleting = lock(&self.deleting);
         for keys in keys.chunks(BATCH_KEYS) {
-            let mut batch = WriteBatch::default();
-            for key in keys {
-                batch.delete(key.row(INDEX_PREFIX));
-                batch.delete(key.row(VALUE_PREFIX));
-            }
-            self.db.write_without_wal(batch).map_err(write_error)?;
+            self.write(|batch| {
+                for key in keys {
+                    batch.delete(key.row(INDEX_PREFIX));
+                    batch.delete(key.row(VALUE_PREFIX));
+                }
+            })?;
         }
         self.deleted_bytes.fetch_add(len_bytes, Ordering::Relaxed);
         Ok(())

@@ -1,0 +1,92 @@
+//! Waits for RocksDB's write stalls outside of RocksDB.
+//!
+//! A write that stalls inside RocksDB keeps its place in the write queue. RocksDB's recovery from a background error needs
+//! that queue too, and both have been seen to wait forever. Writes therefore fail on a stall, and are repeated here.
+
+use std::error::Error;
+use std::time::Duration;
+
+use rocksdb::{DBWithThreadMode, ThreadMode, WriteBatch, WriteOptions};
+
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(16);
+
+/// Returns the options for a write inside [`retry`].
+pub(crate) fn write_options() -> WriteOptions {
+    let mut options = WriteOptions::default();
+    options.set_no_slowdown(true);
+    options
+}
+
+/// Repeats `write` while it fails because of a stall. A stall ends when a flush or a compaction finishes or fails.
+pub(crate) fn retry<E: Error + 'static>(mut write: impl FnMut() -> Result<(), E>) -> Result<(), E> {
+    let mut delay = RETRY_DELAY_MIN;
+    loop {
+        match write() {
+            Err(error) if is_stall(&error) => std::thread::sleep(delay),
+            result => return result,
+        }
+        delay = RETRY_DELAY_MAX.min(delay * 2);
+    }
+}
+
+/// Writes the batch that `build` returns, without the WAL. Calls `build` again after a stall.
+pub(crate) fn write_without_wal<T: ThreadMode>(
+    db: &DBWithThreadMode<T>,
+    build: impl Fn() -> WriteBatch,
+) -> Result<(), rocksdb::Error> {
+    let mut options = write_options();
+    options.disable_wal(true);
+    retry(|| db.write_opt(build(), &options))
+}
+
+fn is_stall(error: &(dyn Error + 'static)) -> bool {
+    error.to_string().ends_with("Write stall") || error.source().is_some_and(is_stall)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+    use std::time::Instant;
+
+    use rocksdb::{CompactionDecision, DB};
+
+    use super::*;
+
+    #[test]
+    fn stalled_write_is_repeated_until_the_compaction_finishes() {
+        static IS_HELD: AtomicBool = AtomicBool::new(true);
+        let (dir, mut options) = (tempfile::tempdir().unwrap(), crate::base_options());
+        options.set_level_zero_file_num_compaction_trigger(2);
+        options.set_level_zero_slowdown_writes_trigger(2);
+        options.set_level_zero_stop_writes_trigger(2);
+        let deadline = Instant::now() + Duration::from_secs(30);
+        options.set_compaction_filter("held", move |_, _: &[u8], _: &[u8]| {
+            while IS_HELD.load(Ordering::Relaxed) && Instant::now() < deadline {
+                std::thread::sleep(RETRY_DELAY_MIN);
+            }
+            CompactionDecision::Keep
+        });
+        let db = DB::open(&options, dir.path()).unwrap();
+        for value in ["1", "2"] {
+            // Files whose ranges overlap are merged rather than moved.
+            db.put("key", value).unwrap();
+            db.put("last", value).unwrap();
+            db.flush().unwrap();
+        }
+        let attempts = AtomicUsize::new(0);
+
+        let written = write_without_wal(&db, || {
+            if attempts.fetch_add(1, Ordering::Relaxed) == 2 {
+                IS_HELD.store(false, Ordering::Relaxed);
+            }
+            let mut batch = WriteBatch::default();
+            batch.put("key", "3");
+            batch
+        });
+
+        written.unwrap();
+        assert!(attempts.into_inner() > 2, "the write waited inside RocksDB");
+        assert_eq!(db.get("key").unwrap().unwrap(), b"3");
+    }
+}
