@@ -108,7 +108,7 @@ fn fourth_server_joins_under_load_and_becomes_voter() -> Result<()> {
         await_peers(cluster.server(fourth), 4)?;
         load.await_more(50)?;
 
-        let histories = load.stop()?;
+        let histories = load.stop(cluster)?;
         verify_histories(cluster, &[0, 1, 2, fourth], &histories)?;
         ensure_no_failed_writes(&histories, "while a server joined")?;
         wait_until("the fourth server to be promoted to voter", TIMEOUT, || {

@@ -72,7 +72,7 @@ fn wiped_server_catches_up_with_many_keys_under_load() -> Result<()> {
         await_key(cluster, empty, &format!("many/{}", KEYS - 1))?;
         load.await_more(50)?;
 
-        let histories = load.stop()?;
+        let histories = load.stop(cluster)?;
         ensure_no_failed_writes(&histories, "while the wiped server caught up")?;
         verify_histories(cluster, &[0, 1, 2], &histories)
     })
@@ -208,7 +208,7 @@ fn catch_up_with_large_values(cluster: &Cluster, load: &str) -> Result<bool> {
     await_key(cluster, paused, &format!("large/{}", VALUES - 1))?;
     load.await_more(50)?;
 
-    let histories = load.stop()?;
+    let histories = load.stop(cluster)?;
     let term_unchanged = super::term(cluster, leader)? == term;
     if term_unchanged {
         ensure_no_failed_writes(&histories, "while a server caught up")?;

@@ -158,7 +158,7 @@ fn follower_recovers_from_torn_last_record() -> Result<()> {
             cluster.server_mut(number).relaunch()?;
             cluster.await_ready()?;
 
-            verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
+            verify_histories(cluster, &[0, 1, 2], &load.stop(cluster)?)?;
         }
         Ok(())
     })
@@ -276,7 +276,7 @@ fn full_disk_on_one_server_does_not_block_the_cluster() -> Result<()> {
                 );
                 cluster.await_ready()?;
                 load.await_more(30)?;
-                verify_histories(cluster, &[0, 1, 2], &load.stop()?)
+                verify_histories(cluster, &[0, 1, 2], &load.stop(cluster)?)
             },
         )?;
     }
@@ -327,7 +327,7 @@ fn slow_disk_on_one_server_does_not_slow_the_cluster() -> Result<()> {
             disk.set("slow", false)?;
 
             load.await_more(30)?;
-            verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
+            verify_histories(cluster, &[0, 1, 2], &load.stop(cluster)?)?;
         }
         Ok(())
     })
@@ -366,7 +366,7 @@ fn server_with_stalled_disk_keeps_its_sessions() -> Result<()> {
                 .entry()?;
             ensure!(held["Session"] == session, "{held}");
             load.await_more(30)?;
-            verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
+            verify_histories(cluster, &[0, 1, 2], &load.stop(cluster)?)?;
         }
         Ok(())
     })
@@ -392,7 +392,7 @@ fn server_exits_on_fsync_failure_and_recovers() -> Result<()> {
             cluster.await_ready()?;
 
             load.await_more(30)?;
-            verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
+            verify_histories(cluster, &[0, 1, 2], &load.stop(cluster)?)?;
         }
         Ok(())
     })

@@ -28,7 +28,7 @@ fn acknowledged_writes_survive_successive_leader_crashes() -> Result<()> {
         }
 
         load.await_more(400)?;
-        verify_histories(cluster, &[0, 1, 2], &load.stop()?)
+        verify_histories(cluster, &[0, 1, 2], &load.stop(cluster)?)
     })
 }
 
@@ -47,7 +47,7 @@ fn acknowledged_writes_survive_crash_of_all_servers() -> Result<()> {
             }
             cluster.await_ready()?;
             load.await_more(200)?;
-            verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
+            verify_histories(cluster, &[0, 1, 2], &load.stop(cluster)?)?;
         }
         Ok(())
     })
@@ -148,7 +148,7 @@ fn follower_crash_fails_no_requests() -> Result<()> {
         cluster.await_ready()?;
         load.await_more(400)?;
 
-        let histories = load.stop()?;
+        let histories = load.stop(cluster)?;
         verify_histories(cluster, &[0, 1, 2], &histories)?;
         ensure_no_failed_writes(&histories, "while a follower was down")
     })
@@ -183,7 +183,7 @@ fn rolling_restart_under_load_fails_no_requests() -> Result<()> {
             cluster.await_ready()?;
             load.await_more(100)?;
 
-            let histories = load.stop()?;
+            let histories = load.stop(cluster)?;
             verify_histories(cluster, &[0, 1, 2], &histories)?;
             // A leader that is starved of CPU or disk is replaced. Tolerate one such unplanned election.
             if super::term(cluster, stopped)? == term {
@@ -230,7 +230,7 @@ fn leadership_transfer_under_load_fails_no_requests() -> Result<()> {
             load.await_more(200)?;
         }
 
-        let histories = load.stop()?;
+        let histories = load.stop(cluster)?;
         verify_histories(cluster, &[0, 1, 2], &histories)?;
         ensure_no_failed_writes(&histories, "during leadership transfer")
     })

@@ -95,7 +95,7 @@ fn key_rotation_fails_no_writes() -> Result<()> {
         ensure_ok(&keyring_request(cluster.server(2), "DELETE", 1)?)?;
         await_keyring(cluster.server(1), 4, &[2])?;
         load.await_more(50)?;
-        let histories = load.stop()?;
+        let histories = load.stop(cluster)?;
         ensure_no_failed_writes(&histories, "during key rotation")?;
         verify_histories(cluster, &[0, 1, 2], &histories)?;
 

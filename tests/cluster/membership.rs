@@ -39,7 +39,7 @@ fn wiped_server_rejoins_under_same_name() -> Result<()> {
             cluster.await_ready()?;
             load.await_more(100)?;
 
-            verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
+            verify_histories(cluster, &[0, 1, 2], &load.stop(cluster)?)?;
             await_peer_count(cluster, leader, 3)?;
             wait_until("the wiped server to be promoted to voter", TIMEOUT, || {
                 let caught_up = (0..3).any(|n| {

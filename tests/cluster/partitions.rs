@@ -81,7 +81,7 @@ fn partition_leader(direction: Direction) -> Result<()> {
 
         load.await_more(50)?;
         cluster.await_leader(&[0, 1, 2])?;
-        verify_histories(cluster, &[0, 1, 2], &load.stop()?)
+        verify_histories(cluster, &[0, 1, 2], &load.stop(cluster)?)
     })
 }
 
@@ -126,7 +126,7 @@ fn partition_follower(network: &Network, cluster: &Cluster, load: &str) -> Resul
         cluster.await_leader(&[0, 1, 2])?;
     }
 
-    let histories = load.stop()?;
+    let histories = load.stop(cluster)?;
     verify_histories(cluster, &[0, 1, 2], &histories)?;
     let term_unchanged = crate::term(cluster, cluster.await_leader(&[0, 1, 2])?)? == term;
     if term_unchanged {

@@ -29,7 +29,7 @@ fn recovery_from_one_survivor_keeps_its_whole_log() -> Result<()> {
     with_cluster(3, |cluster| {
         let load = Load::start("load", &cluster.http_addrs(&[0, 1, 2]));
         load.await_more(500)?;
-        let histories = load.stop()?;
+        let histories = load.stop(cluster)?;
         let leader = cluster.await_leader(&[0, 1, 2])?;
         let (survivor, lost) = (cluster.others(leader)[0], [leader, cluster.others(leader)[1]]);
         let lost_session = cluster.server(leader).create_session("{}")?;
@@ -106,7 +106,7 @@ fn recovery_from_two_of_three_directories_loses_no_writes() -> Result<()> {
         for number in [0, 1, 2] {
             cluster.server_mut(number).kill()?;
         }
-        let histories = load.stop()?;
+        let histories = load.stop(cluster)?;
         let [one, other] = [0, 1].map(|at| cluster.server(survivors[at]).data_dir().display().to_string());
 
         let (_, text) = recover(&[&one, &other])?;

@@ -79,7 +79,7 @@ fn server_that_left_rejoins_at_a_new_address() -> Result<()> {
             }
             await_voters(cluster, &others)?;
             load.await_more(20)?;
-            let histories = load.stop()?;
+            let histories = load.stop(cluster)?;
 
             relaunch_at_new_address(cluster, number)?;
 
@@ -126,7 +126,7 @@ fn rolling_restart_that_does_not_wait_for_promotion_keeps_the_cluster_available(
             cluster.server_mut(number).relaunch()?;
             await_rejoin(cluster, number)?;
         }
-        verify_histories(cluster, &[0, 1, 2], &load.stop()?)
+        verify_histories(cluster, &[0, 1, 2], &load.stop(cluster)?)
     })
 }
 

@@ -160,7 +160,7 @@ fn flood_ports_under_load(cluster: &Cluster, load: &str) -> Result<bool> {
         flood_ports(cluster, || load.await_more(50))?;
     }
 
-    let histories = load.stop()?;
+    let histories = load.stop(cluster)?;
     let leader = cluster.await_leader(&[0, 1, 2])?;
     let term_unchanged = crate::term(cluster, leader)? == term;
     if term_unchanged {

@@ -115,7 +115,7 @@ fn restart(cluster: &mut Cluster, number: usize, downtime: Duration) -> Result<u
     cluster.server(number).signal(Signal::TERM)?;
     cluster.server_mut(number).await_exit()?;
     load.await_more(200)?;
-    let mut histories = load.stop()?;
+    let mut histories = load.stop(cluster)?;
     std::thread::sleep(downtime);
     let health = cluster.server(others[0]).get("/v1/operator/autopilot/health")?;
     ensure!(
@@ -128,7 +128,7 @@ fn restart(cluster: &mut Cluster, number: usize, downtime: Duration) -> Result<u
     cluster.server_mut(number).relaunch()?;
     cluster.await_ready()?;
     load.await_more(200)?;
-    histories.extend(load.stop()?);
+    histories.extend(load.stop(cluster)?);
     await_healthy(cluster, number)?;
     let unplanned = term(cluster, others[0])? - before - u64::from(was_leader);
     if unplanned == 0 {

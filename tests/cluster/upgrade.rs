@@ -67,7 +67,7 @@ fn ensure_only_old_agent_fails_writes(cluster: &mut Cluster, agents: &[SocketAdd
     std::thread::sleep(Duration::from_secs(2));
     restart_with_binary(cluster, cluster.await_leader(&[0, 1, 2])?, None)?;
     load.await_more(100)?;
-    let histories = load.stop()?;
+    let histories = load.stop(cluster)?;
     verify_histories(cluster, &[0, 1, 2], &histories)?;
     ensure_no_failed_writes(&histories[..1], "at the upgraded agent")
 }
@@ -120,7 +120,7 @@ fn rolling_upgrade_allows_rollback_until_the_cluster_version_rises() -> Result<(
                 Ok((cluster_version(cluster.server(0))? == target).then_some(()))
             })?;
             load.await_more(100)?;
-            verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
+            verify_histories(cluster, &[0, 1, 2], &load.stop(cluster)?)?;
             ensure_only_old_agent_fails_writes(cluster, &of_agents)?;
 
             if target == initial {

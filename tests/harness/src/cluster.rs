@@ -116,6 +116,15 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns the log of the server with this HTTP address. For a client agent's address, returns the logs of all servers.
+    pub(crate) fn log_behind(&self, address: SocketAddr) -> String {
+        let servers = || self.servers.iter().flatten();
+        match servers().find(|server| server.http_addr() == address) {
+            Some(server) => server.log(),
+            None => servers().map(Server::log).collect(),
+        }
+    }
+
     /// Starts a client agent that joins this cluster, and waits until it is ready. The caller owns the agent;
     /// the cluster does not track it.
     ///

@@ -5,7 +5,7 @@
 //! * Write-once keys. An acknowledged key must exist at the end. A key with an unknown outcome may exist.
 //! * A register: a counter that is incremented with check-and-set. A `default` or `consistent` read must see
 //!   every acknowledged increment, and no value that was not sent. The same holds for a `stale` read on the
-//!   server and connection that accepted the write.
+//!   server and connection that accepted the write, unless that server lagged and had the leader serve the write.
 //!
 //! A write with an unknown outcome may still be applied at any later time, so its key is never reused. The
 //! register continues from a consistent read, and check-and-set rejects a delayed write that arrives
@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 
 use crate::client::{Client, Response};
+use crate::cluster::Cluster;
 use crate::wait::wait_until;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -30,6 +31,9 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Number of write workers per server in `Load::start_batching`. With two servers, the workers keep twice as
 /// many Raft proposals in flight as the leader needs to start batching them.
 const BATCHING_WORKERS_PER_SERVER: usize = 16;
+
+/// What a server logs when it starts to forward its requests to the leader.
+const LAG_MESSAGE: &str = "this server lags behind the leader";
 
 /// Worker threads that write until stopped.
 #[derive(Debug)]
@@ -82,12 +86,17 @@ impl Load {
     /// # Errors
     ///
     /// Returns an error if a worker saw a consistency violation or panicked.
-    pub fn stop(mut self) -> Result<Vec<WriteHistory>> {
+    pub fn stop(mut self, cluster: &Cluster) -> Result<Vec<WriteHistory>> {
         self.stop.store(true, Ordering::Relaxed);
-        self.workers
+        let histories: Vec<_> = self
+            .workers
             .drain(..)
             .map(|worker| worker.join().map_err(|_| anyhow!("a worker thread panicked"))?)
-            .collect()
+            .collect::<Result<_>>()?;
+        for history in &histories {
+            history.check_stale_reads(|address| cluster.log_behind(address))?;
+        }
+        Ok(histories)
     }
 }
 
@@ -114,6 +123,8 @@ pub struct WriteHistory {
     pub last_error: String,
     /// Longest interval between two acknowledged writes.
     pub longest_gap: Duration,
+    /// The address at which a stale read missed an acknowledged write, if one did.
+    missed_own_write: Option<SocketAddr>,
 }
 
 impl WriteHistory {
@@ -141,6 +152,17 @@ impl WriteHistory {
         self.check_register(number)
     }
 
+    /// Checks that a stale read has missed the worker's own write only at a server that has lagged.
+    fn check_stale_reads(&self, log_behind: impl FnOnce(SocketAddr) -> String) -> Result<()> {
+        ensure!(
+            self.missed_own_write
+                .is_none_or(|address| log_behind(address).contains(LAG_MESSAGE)),
+            "a stale read of {} missed an acknowledged write, although its server never lagged",
+            self.register
+        );
+        Ok(())
+    }
+
     fn record_indeterminate(&mut self, response: &Result<Response>) {
         self.indeterminate += 1;
         self.last_error = match response {
@@ -162,6 +184,7 @@ impl WriteHistory {
 }
 
 struct Worker {
+    address: SocketAddr,
     client: Client,
     prefix: String,
     history: WriteHistory,
@@ -177,6 +200,7 @@ impl Worker {
             ..WriteHistory::default()
         };
         Self {
+            address,
             client: Client::new(address).with_timeout(REQUEST_TIMEOUT),
             prefix,
             history,
@@ -261,6 +285,10 @@ impl Worker {
             200 => parse_register(&response)?,
             _ => return Ok(()),
         };
+        if mode == "stale" && number < self.history.acknowledged {
+            self.history.missed_own_write = Some(self.address);
+            return Ok(());
+        }
         self.history
             .check_register(number)
             .with_context(|| format!("{mode} read returned an invalid register value"))?;
@@ -309,6 +337,18 @@ mod tests {
         history()
             .check(&stored(&[("once/1", "v"), ("once/2", "v"), ("register", "5")]))
             .unwrap();
+    }
+
+    #[test]
+    fn stale_read_may_miss_a_write_only_at_a_server_that_lagged() {
+        let missed = WriteHistory {
+            missed_own_write: Some(SocketAddr::from(([127, 0, 0, 1], 8500))),
+            ..history()
+        };
+
+        history().check_stale_reads(|_| String::new()).unwrap();
+        missed.check_stale_reads(|_| LAG_MESSAGE.to_owned()).unwrap();
+        missed.check_stale_reads(|_| String::new()).unwrap_err();
     }
 
     #[test]
