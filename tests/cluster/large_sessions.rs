@@ -28,7 +28,7 @@ fn session_with_locks(server: &Server, lock_delay: &str, prefix: &str, count: us
 
 /// Checks that no key under `prefix` is locked, and returns the number of keys released by each entry.
 fn releases_per_entry(server: &Server, prefix: &str) -> Result<Vec<usize>> {
-    let rows = server.get(&format!("/v1/kv/{prefix}/?recurse&stale"))?.json()?;
+    let rows = server.get(&format!("/v1/kv/{prefix}/?recurse"))?.json()?;
     let mut by_index = BTreeMap::new();
     for row in rows.as_array().context("the response is not a list")? {
         ensure!(row.get("Session").is_none(), "still locked: {row}");

@@ -484,12 +484,24 @@ fn document(name: &str) -> Result<String> {
     std::fs::read_to_string(&path).with_context(|| path.display().to_string())
 }
 
+/// Starts a server, and returns its metrics. Those of DNS are added just after the server accepts its first connections.
+fn scrape_new_server() -> Result<Metrics> {
+    let server = Server::start()?;
+    wait_until("the metrics of DNS to be exported", TIMEOUT, || {
+        let scraped = Metrics::scrape(&server)?;
+        Ok(scraped
+            .family_of("lictor_dns_refused_total")
+            .is_some()
+            .then_some(scraped))
+    })
+}
+
 #[test]
 fn documentation_lists_every_metric() -> Result<()> {
     if skip_on_consul()? {
         return Ok(());
     }
-    let scraped = Metrics::scrape(&Server::start()?)?;
+    let scraped = scrape_new_server()?;
     let rows = scraped.families.iter();
     let rows: Vec<_> = rows
         .map(|(name, (kind, help))| format!("| `{name}` | {kind} | {help} |"))
@@ -512,7 +524,7 @@ fn dashboard_and_alerts_use_only_existing_metrics() -> Result<()> {
     if skip_on_consul()? {
         return Ok(());
     }
-    let scraped = Metrics::scrape(&Server::start()?)?;
+    let scraped = scrape_new_server()?;
     let dashboard: Value = serde_json::from_str(&document("operations/grafana.json")?)?;
     let mut queries = BTreeSet::new();
     expressions(&dashboard, &mut queries);

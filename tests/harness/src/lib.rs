@@ -63,4 +63,4 @@ pub use skip::{skip, skip_repetition_with_consul};
 pub use small_disk::SmallDisk;
 pub use terminal::Terminal;
 pub use wait::wait_until;
-pub use write_workload::{Load, WriteHistory};
+pub use write_workload::{LAG_MESSAGE, Load, WriteHistory};
