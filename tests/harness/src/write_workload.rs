@@ -32,7 +32,7 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// many Raft proposals in flight as the leader needs to start batching them.
 const BATCHING_WORKERS_PER_SERVER: usize = 16;
 
-/// What a server logs when it starts to forward its requests to the leader. A stale read there may then miss a write
+/// The log message of a server that starts to forward its requests to the leader. A stale read there may then miss a write
 /// through the same server.
 pub const LAG_MESSAGE: &str = "this server lags behind the leader";
 
