@@ -70,6 +70,8 @@ fn base_options() -> rocksdb::Options {
     options.set_paranoid_checks(true);
     options.set_compression_type(rocksdb::DBCompressionType::Lz4);
     options.set_max_background_jobs(2);
+    // This is RocksDB's default limit.
+    write_stall::stop_at(&mut options, 36);
     options.set_stats_dump_period_sec(0);
     options.set_keep_log_file_num(2);
     options.set_log_level(rocksdb::LogLevel::Warn);

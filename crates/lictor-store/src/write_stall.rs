@@ -6,10 +6,21 @@
 use std::error::Error;
 use std::time::Duration;
 
-use rocksdb::{DBWithThreadMode, ThreadMode, WriteBatch, WriteOptions};
+use rocksdb::{DBWithThreadMode, Options, ThreadMode, WriteBatch, WriteOptions};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(16);
+
+/// Makes a database stop writes at `level_zero_files`, and never merely slow them down.
+///
+/// During a slowdown, RocksDB also counts the bytes of a write that it rejects. Each repeat of a large batch would add more
+/// debt than the pause before it repays, so that no write would pass until the slowdown ends.
+pub(crate) fn stop_at(options: &mut Options, level_zero_files: i32) {
+    options.set_level_zero_slowdown_writes_trigger(level_zero_files);
+    options.set_level_zero_stop_writes_trigger(level_zero_files);
+    // RocksDB replaces 0 with the limit at which it stops writes.
+    options.set_soft_pending_compaction_bytes_limit(0);
+}
 
 /// Returns the options for a write inside [`retry`].
 pub(crate) fn write_options() -> WriteOptions {
@@ -46,6 +57,7 @@ fn is_stall(error: &(dyn Error + 'static)) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
     use std::time::Instant;
 
@@ -53,27 +65,55 @@ mod tests {
 
     use super::*;
 
+    /// Opens a database with `files` level-0 files. Its compactions wait until `is_held` is cleared, which they do themselves
+    /// after 30 seconds.
+    fn open_held(dir: &Path, mut options: Options, files: usize, is_held: &'static AtomicBool) -> DB {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        options.set_compaction_filter("held", move |_, _: &[u8], _: &[u8]| {
+            while is_held.fetch_and(Instant::now() < deadline, Ordering::Relaxed) {
+                std::thread::sleep(RETRY_DELAY_MIN);
+            }
+            CompactionDecision::Keep
+        });
+        let db = DB::open(&options, dir).unwrap();
+        for _ in 0..files {
+            // Files whose ranges overlap are merged rather than moved.
+            db.put("key", "old").unwrap();
+            db.put("last", "old").unwrap();
+            db.flush().unwrap();
+        }
+        db
+    }
+
+    #[test]
+    fn large_write_passes_while_a_compaction_is_late() {
+        static IS_HELD: AtomicBool = AtomicBool::new(true);
+        let dir = tempfile::tempdir().unwrap();
+        // By default, RocksDB slows down writes from 20 files on.
+        let db = open_held(dir.path(), crate::base_options(), 24, &IS_HELD);
+
+        for _ in 0..3 {
+            let build = || {
+                let mut batch = WriteBatch::default();
+                batch.put("key", vec![0; 1 << 20]);
+                batch
+            };
+            write_without_wal(&db, build).unwrap();
+        }
+
+        assert!(
+            IS_HELD.swap(false, Ordering::Relaxed),
+            "the writes waited for the compaction"
+        );
+    }
+
     #[test]
     fn stalled_write_is_repeated_until_the_compaction_finishes() {
         static IS_HELD: AtomicBool = AtomicBool::new(true);
         let (dir, mut options) = (tempfile::tempdir().unwrap(), crate::base_options());
         options.set_level_zero_file_num_compaction_trigger(2);
-        options.set_level_zero_slowdown_writes_trigger(2);
-        options.set_level_zero_stop_writes_trigger(2);
-        let deadline = Instant::now() + Duration::from_secs(30);
-        options.set_compaction_filter("held", move |_, _: &[u8], _: &[u8]| {
-            while IS_HELD.load(Ordering::Relaxed) && Instant::now() < deadline {
-                std::thread::sleep(RETRY_DELAY_MIN);
-            }
-            CompactionDecision::Keep
-        });
-        let db = DB::open(&options, dir.path()).unwrap();
-        for value in ["1", "2"] {
-            // Files whose ranges overlap are merged rather than moved.
-            db.put("key", value).unwrap();
-            db.put("last", value).unwrap();
-            db.flush().unwrap();
-        }
+        stop_at(&mut options, 2);
+        let db = open_held(dir.path(), options, 2, &IS_HELD);
         let attempts = AtomicUsize::new(0);
 
         let written = write_without_wal(&db, || {

@@ -29,9 +29,9 @@ use crate::{StoreError, base_options, check_writable, corruption, write_stall};
 const MEMTABLE_BYTES: usize = 16 << 20;
 /// The number of sorted runs at which RocksDB merges SST files. Each flush adds one.
 const RUNS_MAX: i32 = 8;
-/// The number of sorted runs at which RocksDB delays writes. It is high because the files are tiny, and their
+/// The number of sorted runs at which RocksDB stops writes. It is high because the files are tiny, and their
 /// compaction may have to wait for a long one of the checkpoint.
-const RUNS_SLOWDOWN: i32 = 512;
+const RUNS_STOP: i32 = 1024;
 /// RocksDB aborts the process if a cache is too small for a single entry.
 const CACHE_MIN_BYTES: usize = 16 << 10;
 const INDEX_PREFIX: u8 = b'i';
@@ -295,8 +295,7 @@ fn options(cache: &Cache, memtable_bytes: usize) -> Options {
     // IDs ascend, so leveled compaction would move each tiny SST file down without ever merging it.
     options.set_compaction_style(DBCompactionStyle::Universal);
     options.set_level_zero_file_num_compaction_trigger(RUNS_MAX);
-    options.set_level_zero_slowdown_writes_trigger(RUNS_SLOWDOWN);
-    options.set_level_zero_stop_writes_trigger(2 * RUNS_SLOWDOWN);
+    write_stall::stop_at(&mut options, RUNS_STOP);
     // Otherwise the last reader of an obsolete file deletes it, and that may be an HTTP worker.
     options.set_avoid_unnecessary_blocking_io(true);
     options.set_max_manifest_file_size(memtable_bytes / 4);
