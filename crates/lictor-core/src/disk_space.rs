@@ -144,14 +144,17 @@ impl DiskUsage {
     /// program filled the disk meanwhile, catching up would use the whole reserve, and no delete could be logged.
     pub fn wanted_ballast_bytes(&self, status: DiskStatus) -> u64 {
         let base = self.base_ballast_bytes();
-        match status {
-            _ if self.free_bytes < base / 2 => 0,
-            DiskStatus::Ok if self.available_bytes() >= 2 * base => {
-                let growth = self.unflushed_bytes.min(self.available_bytes() - 2 * base);
-                base + growth - growth % (base / BALLAST_STEP_FRACTION).max(1)
-            }
-            _ => self.ballast_bytes,
+        if self.free_bytes < base / 2 {
+            return 0;
         }
+        let grown_by =
+            |bytes: u64| base.saturating_add(bytes - bytes % (base / BALLAST_STEP_FRACTION).max(1));
+        let affordable = match self.available_bytes().checked_sub(2 * base) {
+            Some(growth) if status == DiskStatus::Ok => grown_by(growth),
+            _ => 0,
+        };
+        // The file gives no space to a program that fills the disk gradually.
+        grown_by(self.unflushed_bytes).min(affordable.max(self.ballast_bytes))
     }
 
     /// Returns the space that the Raft log may use.
@@ -287,5 +290,20 @@ mod tests {
         assert_eq!(wanted_mib(1000, 15), 64);
         assert_eq!(wanted_mib(1000, 100), 160);
         assert_eq!(wanted_mib(320, 5000), 256);
+    }
+
+    #[test]
+    fn grown_ballast_shrinks_with_the_lag_and_not_with_the_free_space() {
+        let wanted_mib = |free_mib, unflushed_mib| {
+            let usage = DiskUsage {
+                ballast_bytes: 256 * MIB,
+                unflushed_bytes: unflushed_mib * MIB,
+                ..usage(100_000, free_mib, 0)
+            };
+            [DiskStatus::Ok, DiskStatus::NearlyFull].map(|status| usage.wanted_ballast_bytes(status) / MIB)
+        };
+
+        assert_eq!(wanted_mib(40, 200), [256, 256]);
+        assert_eq!(wanted_mib(40, 0), [64, 64]);
     }
 }

@@ -23,6 +23,8 @@ pub(crate) struct DiskMonitor {
     volume: OnceLock<Arc<dyn Volume>>,
     /// Locked during a measurement, so that Raft receives the budgets in order.
     last: Mutex<Measurement>,
+    /// The result of `last`. A measurement can wait for a stalled disk, and the metrics must not wait with it.
+    published: Mutex<(DiskStatus, DiskUsage)>,
     /// Size of the checkpoint's files, as published by the checkpoint thread.
     checkpoint_bytes: AtomicU64,
     /// Size of the entries that the checkpoint does not contain yet, as published by the Raft thread.
@@ -33,12 +35,13 @@ pub(crate) struct DiskMonitor {
 
 #[derive(Debug, Default)]
 struct Measurement {
-    usage: DiskUsage,
     /// The budget that Raft was last notified of.
     budget: Option<DiskBudget>,
     /// The size that the ballast file was last set to, even if that failed.
     ballast_bytes: Option<u64>,
     has_failed: bool,
+    /// Whether the latest attempt to resize the ballast file has failed, as all do on a file system without `fallocate`.
+    has_resize_failed: bool,
 }
 
 impl DiskMonitor {
@@ -61,19 +64,16 @@ impl DiskMonitor {
 
     /// Returns the status of this server's own disk at the last measurement.
     pub(crate) fn status(&self) -> DiskStatus {
-        self.last.lock().status()
+        self.published.lock().0
     }
 
     /// Returns how many bytes may be written between two measurements.
     pub(super) fn measure_after_bytes(&self) -> u64 {
-        self.last.lock().usage.measure_after_bytes()
+        self.published.lock().1.measure_after_bytes()
     }
 
     pub(crate) fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
-        let (status, usage) = {
-            let last = self.last.lock();
-            (last.status(), last.usage)
-        };
+        let (status, usage) = *self.published.lock();
         let is_measured = usage.total_bytes != 0 && usage.total_bytes != DiskUsage::UNLIMITED.total_bytes;
         for (name, help, bytes) in [
             (
@@ -129,7 +129,7 @@ impl Replica {
             last.budget = Some(budget);
             self.notify(Input::DiskMeasured(budget));
         }
-        last.usage = usage;
+        *monitor.published.lock() = (last.status(), usage);
         monitor
             .unmeasured_bytes_left
             .store(usage.measure_after_bytes(), Ordering::Relaxed);
@@ -172,11 +172,14 @@ impl Measurement {
         if self.ballast_bytes.replace(wanted) == Some(wanted) || wanted == usage.ballast_bytes {
             return;
         }
-        match volume.set_ballast(wanted) {
+        let resized = volume.set_ballast(wanted);
+        let had_failed = std::mem::replace(&mut self.has_resize_failed, resized.is_err());
+        match resized {
             Ok(()) => {
                 let available = usage.free_bytes.saturating_add(usage.ballast_bytes);
                 (usage.free_bytes, usage.ballast_bytes) = (available.saturating_sub(wanted), wanted);
             }
+            Err(_) if had_failed => {}
             Err(error) => tracing::warn!(
                 %error,
                 bytes = wanted,
@@ -204,5 +207,48 @@ fn log_status(status: DiskStatus, usage: &DiskUsage) {
             free_bytes,
             "disk is full and its reserve is used up; rejecting all writes until space is freed"
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+    use std::sync::{Barrier, mpsc};
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Meets the test twice in each measurement: when it stalls, and when it may go on.
+    #[derive(Debug)]
+    struct StallingVolume(Barrier);
+
+    impl Volume for StallingVolume {
+        fn usage(&self) -> io::Result<DiskUsage> {
+            self.0.wait();
+            self.0.wait();
+            Ok(DiskUsage::UNLIMITED)
+        }
+
+        fn set_ballast(&self, _: u64) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn status_is_available_while_a_measurement_waits_for_the_disk() {
+        let (replica, volume) = (Replica::for_test(), Arc::new(StallingVolume(Barrier::new(2))));
+        replica.disk.set_volume(volume.clone());
+        let (sender, statuses) = mpsc::channel();
+
+        let status = std::thread::scope(|scope| {
+            scope.spawn(|| replica.measure_disk());
+            volume.0.wait();
+            scope.spawn(|| sender.send(replica.disk.status()));
+            let status = statuses.recv_timeout(Duration::from_secs(30));
+            volume.0.wait();
+            status
+        });
+
+        assert_eq!(status, Ok(DiskStatus::Ok));
     }
 }
