@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use hyper::{Request, Response, StatusCode};
 use lictor_http_transport::RequestProgress;
 use lictor_node::{AttemptEnd, OutgoingWrite, RPC_HOLD_TIMEOUT, Verdict, WriteIdentity, hold_timeout};
-use lictor_proto::{LogIndex, RaftId};
+use lictor_proto::RaftId;
 
 use crate::connection_pool::StreamPermit;
 use crate::http2_exchange::{UpstreamBody, WriteError};
@@ -42,12 +42,15 @@ pub struct ForwardedWrite {
 }
 
 /// The source of the committed index that the identity of a write needs.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub enum WritesSince {
     /// The cluster of the server to which the write is sent.
     Destination,
-    /// Another cluster, to which that server passes the write on. Without an index, the write gets no identity.
-    Given(Option<LogIndex>),
+    /// The datacenter of this name, to which that server passes the write on. If the server knows no index there, the write
+    /// gets no identity.
+    Datacenter(Box<str>),
+    /// None, so that the write gets no identity.
+    Omitted,
 }
 
 /// The state of a write between its attempts.
@@ -125,8 +128,15 @@ impl Proxy {
         &self,
         attempts: &mut Attempts,
     ) -> Result<(Response<UpstreamBody>, AttemptEnd), ForwardError> {
-        let mut cluster = None;
+        let (mut cluster, mut distant_since) = (None, None);
         loop {
+            // A leader that has restarted declines an index from before its start, so each attempt asks for a newer one.
+            if let WritesSince::Datacenter(name) = &attempts.forwarded.since
+                && !attempts.forwarded.write.is_in_doubt()
+            {
+                let asking = Box::pin(self.destination.writes_since_in(name, attempts.deadline));
+                distant_since = asking.await.or(distant_since);
+            }
             let permit = match self.pool.acquire(attempts.class, attempts.deadline).await {
                 Ok(permit) => permit,
                 Err(AttemptError::Busy) => return Err(self.busy()),
@@ -153,7 +163,8 @@ impl Proxy {
                 .writes_since(server)
                 .and_then(|own| match forwarded.since {
                     WritesSince::Destination => Some(own),
-                    WritesSince::Given(since) => since,
+                    WritesSince::Datacenter(_) => distant_since,
+                    WritesSince::Omitted => None,
                 });
             let Some(identity) = forwarded.write.start(committed) else {
                 let reason = "the server does not deduplicate writes".to_owned();
@@ -236,6 +247,10 @@ impl Attempts {
                 if self.class == RequestClass::Blocking && (is_stopping || end == AttemptEnd::Lost) =>
             {
                 self.record_lost_connection();
+            }
+            // The leader may have declined the index in the identity. Only the process that has chosen it can choose another.
+            Verdict::Retry if write.is_relayed() && !write.is_in_doubt() && !is_stopping => {
+                return Ok(Ok(response));
             }
             Verdict::Retry if Instant::now() < self.deadline && self.forwarded.body.can_rewind() => {}
             Verdict::Retry if write.is_in_doubt() => return unknown("the leader did not respond"),

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use lictor_tests::{Cli, Federation, Server, has_open_files, skip, wait_until};
+use rustix::process::Signal;
 use serde_json::json;
 
 use super::{
@@ -324,5 +325,37 @@ fn holder_that_is_cut_off_stops_before_its_lock_passes_on() -> Result<()> {
         expect(&two.get("/v1/kv/job/.lock")?, 200, "Session")?;
         await_response(two, "/v1/session/ended", 200, "agent.dc1")?;
         expect(&two.get("/v1/session/list")?, 200, &without_ttl)
+    })
+}
+
+#[test]
+fn write_through_a_client_agent_waits_out_a_restart_of_the_destination() -> Result<()> {
+    federated(&[1, 3], |federation| {
+        let agent = federation.start_client_agent(1, "agent", "")?;
+        // The server that starts first reports an index from before the state with which the next leader starts.
+        federation.server_mut(2, 0).kill()?;
+        for number in 0..20 {
+            put(federation.server(2, 1), "/v1/kv/earlier", number.to_string())?;
+        }
+        for number in [1, 2] {
+            federation.server(2, number).signal(Signal::TERM)?;
+        }
+        for number in [1, 2] {
+            federation.server_mut(2, number).await_exit()?;
+        }
+        federation.server_mut(2, 0).relaunch()?;
+        await_response(&agent, "/v1/status/peers?dc=dc2&stale", 200, ":")?;
+
+        let mut client = agent.client();
+        let write = std::thread::spawn(move || client.put("/v1/kv/later?dc=dc2&cas=0", "1"));
+        let in_flight = "lictor_datacenter_requests_in_flight{destination=\"dc2\"}";
+        federation
+            .server(1, 0)
+            .await_gauge(in_flight, |count| count == 1)?;
+        for number in [1, 2] {
+            federation.server_mut(2, number).relaunch()?;
+        }
+
+        expect(&write.join().ok().context("the client panicked")??, 200, "true")
     })
 }

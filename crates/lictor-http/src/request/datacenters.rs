@@ -213,7 +213,7 @@ async fn send(proxy: &Proxy, request: &ForwardedRequest, body: Option<Bytes>) ->
                 request: request.to_request(),
                 body: ReplayBody::new(UnreadBody::buffered(body), None),
                 write: OutgoingWrite::idempotent(),
-                since: WritesSince::Given(None),
+                since: WritesSince::Omitted,
                 arrived: Instant::now(),
                 progress: None,
             };

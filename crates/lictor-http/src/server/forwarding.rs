@@ -225,14 +225,17 @@ impl Exchange {
         }
         let received = other_datacenter::received_identity(caller, &parts.headers);
         let budget = (repeat != Repeat::Never).then(|| self.pool.bodies.clone());
-        let mut write = ForwardedWrite {
+        let write = ForwardedWrite {
             body: ReplayBody::new(body, budget),
             write: match repeat {
                 Repeat::Never => OutgoingWrite::at_most_once(),
                 Repeat::Once => received.map_or_else(OutgoingWrite::exactly_once, OutgoingWrite::relayed),
                 Repeat::Freely => OutgoingWrite::idempotent(),
             },
-            since: WritesSince::Destination,
+            // The identity must name an index of the cluster that applies the write.
+            since: datacenter
+                .filter(|_| self.distant.is_some() && repeat == Repeat::Once)
+                .map_or(WritesSince::Destination, WritesSince::Datacenter),
             arrived: other_datacenter::arrival(caller, &parts.headers),
             progress: parts.extensions.remove(),
             request: if self.pool.datacenter.is_some() {
@@ -241,20 +244,10 @@ impl Exchange {
                 lictor_proxy::write_request(parts)
             },
         };
-        let (is_relayed, distant) = (
-            received.is_some(),
-            datacenter.filter(|_| self.distant.is_some() && repeat == Repeat::Once),
-        );
+        let is_relayed = received.is_some();
         Box::pin(async move {
             let result = match self.admit().await {
-                Ok(guard) => {
-                    if let Some(datacenter) = distant {
-                        // The identity must name an index of the cluster that applies the write.
-                        write.since =
-                            WritesSince::Given(Box::pin(self.api().node.writes_since_in(&datacenter)).await);
-                    }
-                    self.pool.proxy.write(self.class, write, guard).await
-                }
+                Ok(guard) => self.pool.proxy.write(self.class, write, guard).await,
                 Err(error) => Err(error),
             };
             let header = is_relayed
@@ -268,13 +261,17 @@ impl Exchange {
     }
 
     /// Returns how a client agent's attempt has ended that this server has passed to another datacenter. The agent repeats the
-    /// write only if that can help: this server has already waited for a leader there, and knows whether the link is down.
-    fn relayed_end<T>(result: &Result<(T, AttemptEnd), ForwardError>) -> AttemptEnd {
+    /// write only if that can help, which it cannot while the link is down.
+    fn relayed_end<T>(result: &Result<(Response<T>, AttemptEnd), ForwardError>) -> AttemptEnd {
         match result {
-            Ok((_, AttemptEnd::Completed)) => AttemptEnd::Completed,
+            // The agent would conclude that this server is shutting down, and leave it.
+            Ok((response, AttemptEnd::Declined)) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
+                AttemptEnd::Refused
+            }
+            Ok((_, end)) => *end,
             Err(ForwardError::Stopping) => AttemptEnd::Declined,
-            Ok((_, AttemptEnd::Lost)) | Err(ForwardError::OutcomeUnknown(_)) => AttemptEnd::Lost,
-            Ok(_) | Err(_) => AttemptEnd::Refused,
+            Err(ForwardError::OutcomeUnknown(_)) => AttemptEnd::Lost,
+            Err(_) => AttemptEnd::Refused,
         }
     }
 

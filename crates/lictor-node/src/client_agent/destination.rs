@@ -2,13 +2,16 @@
 //! that lags, or a server of another datacenter.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use lictor_peer::{NotSentReason, Peers, RawStream};
+use lictor_proto::v1::WritesSinceReply;
 use lictor_proto::{LogIndex, RaftId};
+use prost::Message as _;
 use uuid::Uuid;
 
-use crate::client_agent::server_connection::Upstream;
+use crate::client_agent::server_connection::{RETRY_PAUSE, Upstream};
 use crate::federation::remote_datacenter::RemoteDatacenter;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::{Transport, rpc_kind};
@@ -176,6 +179,30 @@ impl Destination {
             Target::Leader(leader) => leader.replica.writes_since(),
             Target::Datacenter(datacenter) => datacenter.writes_since(),
         }
+    }
+
+    /// On a client agent, asks the upstream server for a recent committed index of another datacenter. Returns `None` if
+    /// that server knows none, or does not respond before `deadline`.
+    pub async fn writes_since_in(&self, datacenter: &str, deadline: Instant) -> Option<LogIndex> {
+        let Target::Upstream(upstream) = &self.0 else {
+            return None;
+        };
+        let name = Bytes::copy_from_slice(datacenter.as_bytes());
+        let asking = async {
+            loop {
+                let server = upstream.wait_for_server().await?;
+                tokio::select! {
+                    response = upstream.peers.call(server, rpc_kind::WAN_WRITES_SINCE, name.clone(), deadline) => {
+                        if let Ok(response) = response {
+                            return WritesSinceReply::decode(response).ok()?.writes_since.map(LogIndex);
+                        }
+                    }
+                    () = upstream.server_changed(server) => {}
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        };
+        tokio::time::timeout_at(deadline.into(), asking).await.ok()?
     }
 
     /// Returns a counter that increases whenever this process's primary key or certificate changes. A connection opened at

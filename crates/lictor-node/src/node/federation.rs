@@ -5,18 +5,15 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lictor_core::ProposeError;
-use lictor_proto::LogIndex;
-use lictor_proto::v1::{ResolveTokenReply, WritesSinceReply};
+use lictor_proto::v1::ResolveTokenReply;
 use prost::Message as _;
 
-use crate::client_agent::server_connection::RETRY_PAUSE;
 use crate::federation::FederationOptions;
 use crate::federation::operator::WanMember;
 use crate::federation::remote_datacenter::RemoteDatacenter;
 use crate::membership::join_addresses::JoinAddresses;
 use crate::membership::join_command::JoinError;
 use crate::node::{Node, NodeReader};
-use crate::published_state::hold_timeout;
 use crate::transport::rpc_kind;
 use crate::write::Precondition;
 
@@ -127,31 +124,6 @@ impl NodeReader {
                 .view()
                 .acl_token_by_secret(secret)
                 .is_some_and(|token| token.local),
-        }
-    }
-
-    /// On a client agent, asks the upstream server for a recent committed index of another datacenter. Returns `None` if
-    /// that server knows none, or does not respond.
-    pub async fn writes_since_in(&self, datacenter: &str) -> Option<LogIndex> {
-        let upstream = self.inner.upstream.get()?;
-        let (name, deadline) = (
-            Bytes::copy_from_slice(datacenter.as_bytes()),
-            Instant::now() + hold_timeout(),
-        );
-        loop {
-            let server = upstream.wait_for_server().await?;
-            tokio::select! {
-                response = upstream.peers.call(server, rpc_kind::WAN_WRITES_SINCE, name.clone(), deadline) => {
-                    if let Ok(response) = response {
-                        return WritesSinceReply::decode(response).ok()?.writes_since.map(LogIndex);
-                    }
-                }
-                () = upstream.server_changed(server) => {}
-            }
-            if Instant::now() >= deadline {
-                return None;
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 }

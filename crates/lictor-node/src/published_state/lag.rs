@@ -146,6 +146,11 @@ impl Replica {
         let reported = LogIndex(self.lag.leader_applied.load(Ordering::Relaxed));
         // A leader reports its index only from cluster version 2 on, which this server may not have applied yet.
         let is_supported = reported.0 > 0 || self.membership.load().cluster_version() >= 2;
-        is_supported.then(|| self.raft_status.commit_index().max(reported))
+        // The commit index is 0 until the Raft thread has published it, but the state that was loaded at startup is committed.
+        let known = self
+            .raft_status
+            .commit_index()
+            .max(self.raft_status.applied_index());
+        is_supported.then_some(known.max(reported))
     }
 }

@@ -163,6 +163,11 @@ impl OutgoingWrite {
         identity.is_some() || self.mode == Mode::Idempotent
     }
 
+    /// Returns whether another process has chosen the identity of the write.
+    pub fn is_relayed(&self) -> bool {
+        self.attempts.is_relayed()
+    }
+
     /// Returns whether an attempt may have had an effect. A sender that gives up must then report an unknown outcome.
     pub fn is_in_doubt(&self) -> bool {
         self.attempts.is_in_doubt()
