@@ -1,15 +1,17 @@
 //! Runs snapshot agents through an epoch, and then restores their backups to random times and indexes.
 //!
 //! Each restored state joins the history as a linearizable read. For a time, that read lasts for the resolution before
-//! it. For an index, it lasts as long as the write with that index.
+//! it. For an index, it lasts as long as the write with that index. Only a few times are restored, so the time of every record
+//! in the logs is also compared with the writes.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::thread::Scope;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
+use lictor_archive::backup_log::records;
 use lictor_sim::invariants::linearizability::{Action, Operation};
 use lictor_tests::{Rng, Server, binary, format_time, run_binary, wait_until};
 use tempfile::TempDir;
@@ -31,7 +33,7 @@ pub(crate) struct SnapshotAgent {
 }
 
 /// A write of a client, with the index at which a read saw it.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 struct IndexedWrite {
     key: Key,
     row: Row,
@@ -121,13 +123,16 @@ impl SnapshotAgent {
         let healthy = history.health[self.endpoint].healthy.windows(2);
         let faults: Vec<_> = healthy.map(|pair| pair[0].end..pair[1].start).collect();
         drop(history);
+        // A step of the clock adds to the resolution.
+        let tolerance = ROUNDING + epoch.clock_step();
+        self.check_times(epoch, &writes, tolerance)?;
         let in_faults = faults
             .iter()
             .filter(|fault| fault.end > fault.start + SECOND)
             .take(4);
         for period in [0..end, 0..end, 0..end].iter().chain(in_faults) {
             let time = period.start + rng.below(period.end - period.start);
-            let during = time.saturating_sub(RESOLUTION + ROUNDING)..time + ROUNDING;
+            let during = time.saturating_sub(RESOLUTION + tolerance)..time + tolerance;
             let restored = self.restore(epoch, &scratch, &format_time(epoch.system_time(time))?, during)?;
             epoch.count(if restored.is_ok() {
                 "restore to a time"
@@ -170,6 +175,39 @@ impl SnapshotAgent {
         Ok(())
     }
 
+    /// Checks that no marker precedes a write that was acknowledged before its time, and that no entry has a time before its
+    /// write was sent.
+    fn check_times(&self, epoch: &Epoch, writes: &[IndexedWrite], tolerance: Time) -> Result<()> {
+        let start = Time::try_from(epoch.system_time(0).duration_since(UNIX_EPOCH)?.as_micros())?;
+        for file in std::fs::read_dir(self.dir.path())? {
+            let path = file?.path();
+            if path.extension().is_none_or(|kind| kind != "log") {
+                continue;
+            }
+            // The first record is the header.
+            for record in records(std::fs::File::open(&path)?).skip(1) {
+                let record = record?;
+                let (index, is_entry) = (record.position.visible_index(), record.entry.is_some());
+                let time = (record.time_ms * MS).saturating_sub(start);
+                let contradicts = |write: &&IndexedWrite| {
+                    if is_entry {
+                        write.row.index == index && write.sent > time + tolerance
+                    } else {
+                        write.row.index > index && write.acknowledged + tolerance < time
+                    }
+                };
+                if let Some(write) = writes.iter().find(contradicts) {
+                    let (endpoint, kind) = (self.endpoint, if is_entry { "an entry" } else { "a marker" });
+                    epoch.history().malformed.push(format!(
+                        "the backup log of endpoint {endpoint} has {kind} with index {index} and time {time}, despite {write:?}"
+                    ));
+                }
+            }
+            epoch.count("backup log with checked times");
+        }
+        Ok(())
+    }
+
     /// Restores into `scratch`, and records the state as a read that lasts for `during`. The inner error is a refusal.
     fn restore(
         &self,
@@ -194,7 +232,7 @@ impl SnapshotAgent {
         }
         let view = contents(epoch, scratch)?;
         epoch.history().reads.push(Read {
-            target: format!("snapshot restore -at={at}"),
+            target: format!("snapshot restore -at={at}: {}", String::from_utf8(output.stdout)?),
             endpoint: self.endpoint,
             // The read has no deadline, and is no waiting watcher.
             wait: during.end - during.start,

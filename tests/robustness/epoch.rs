@@ -14,7 +14,7 @@ use lictor_sim::invariants::linearizability::Action;
 use lictor_tests::{Client, Response};
 use serde_json::{Value, json};
 
-use crate::history::{ENDPOINTS, History, Key, MS, REMOTE, Read, Row, SERVERS, Time, View, all_keys};
+use crate::history::{ENDPOINTS, History, Key, MS, REMOTE, Read, Row, SECOND, SERVERS, Time, View, all_keys};
 use crate::lock_commands::Locks;
 use crate::remote::in_dc1;
 
@@ -80,6 +80,17 @@ impl Epoch {
 
     pub(crate) fn system_time(&self, time: Time) -> SystemTime {
         self.started_at + Duration::from_micros(time)
+    }
+
+    /// Returns how far the system's clock has moved against [`Self::now`] since the epoch began, in either direction.
+    pub(crate) fn clock_step(&self) -> Time {
+        let measure = |_| {
+            let difference = SystemTime::now().duration_since(self.system_time(self.now()));
+            difference.unwrap_or_else(|error| error.duration())
+        };
+        // This thread may be preempted between its reads of the two clocks.
+        let step = (0..3).map(measure).min().unwrap_or_default();
+        Time::try_from(step.as_micros()).unwrap_or(SECOND)
     }
 
     /// Sleeps for `duration` or until the clients must stop. Returns whether they may continue.

@@ -64,7 +64,7 @@ const WRITERS: [(Group, Time); 5] = [
 ];
 
 /// The counted events that every run must have, apart from the faults and the forms of watch.
-const REQUIRED: [&str; 33] = [
+const REQUIRED: [&str; 34] = [
     "increment",
     "get",
     "put",
@@ -88,6 +88,7 @@ const REQUIRED: [&str; 33] = [
     "wait at a healthy endpoint",
     "restore to a time",
     "restore to an index",
+    "backup log with checked times",
     "remote increment",
     "remote get",
     "remote put",
@@ -207,6 +208,11 @@ fn run_epoch(number: u64, cluster: &mut Cluster, network: &Network, rng: &mut Rn
         .delete(&format!("/v1/kv/{}?recurse", epoch.prefix));
     count_checked_waits(epoch);
     remote::count_handovers(epoch);
+    writeln!(
+        stderr(),
+        "the system's clock has stepped by {} µs",
+        epoch.clock_step()
+    )?;
     backups
         .iter()
         .try_for_each(|agent| agent.restore_samples(epoch, end, rng))?;
