@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::net::Shutdown;
 
 use anyhow::{Context as _, Result, ensure};
-use lictor_tests::{Response, Server, exchange, wait_until};
+use lictor_tests::{NodeConfig, Response, Server, ServerOptions, exchange, join_address, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -32,6 +32,36 @@ fn member(server: &Server, name: &str) -> Result<Option<Value>> {
 
 fn has_status(server: &Server, name: &str, status: u8) -> Result<Option<()>> {
     Ok(member(server, name)?.and_then(|member| (member["Status"] == status).then_some(())))
+}
+
+#[test]
+fn agent_that_leaves_right_after_joining_is_not_registered_again() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let server = cluster.server(0);
+        for round in 0..10 {
+            let name = format!("brief-{round}");
+            let mut agent = Server::launch(ServerOptions {
+                node_config: Some(NodeConfig {
+                    name: name.clone(),
+                    ..NodeConfig::standalone()?
+                }),
+                client: true,
+                ..ServerOptions::default()
+            })?;
+            crate::bootstrap::await_http(&agent)?;
+            let (mut client, address) = (agent.client(), join_address(server.node_config()));
+
+            ensure!(client.put(&format!("/v1/agent/join/{address}"), "")?.status == 200);
+            ensure!(client.put("/v1/agent/leave", "")?.status == 200);
+
+            agent.await_exit()?;
+            ensure!(
+                server.get(&format!("/v1/catalog/node/{name}"))?.json()?.is_null(),
+                "round {round}"
+            );
+        }
+        Ok(())
+    })
 }
 
 #[test]

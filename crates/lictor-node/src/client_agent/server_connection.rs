@@ -137,6 +137,8 @@ pub(crate) struct Upstream {
     token_fetch: tokio::sync::Mutex<()>,
     events: Mutex<EventDeduplicator>,
     has_left: watch::Sender<bool>,
+    /// Each proposal in flight holds a read lock.
+    proposals: tokio::sync::RwLock<()>,
 }
 
 /// The reason why an agent leaves its upstream server.
@@ -201,6 +203,7 @@ impl Upstream {
             token_fetch: tokio::sync::Mutex::default(),
             events: Mutex::default(),
             has_left: watch::Sender::new(false),
+            proposals: tokio::sync::RwLock::default(),
         })
     }
 
@@ -427,6 +430,8 @@ impl Upstream {
             return Ok(());
         }
         let Some(server) = server else { return Ok(()) };
+        // A registration that is applied after the leave would bring the node back. If it is stuck, the leave is still sent.
+        drop(tokio::time::timeout(JOIN_LEAVE_TIMEOUT, self.proposals.write()).await);
         let body = self.me.lock().encode_to_vec().into();
         let deadline = Instant::now() + JOIN_LEAVE_TIMEOUT;
         let response = self

@@ -32,7 +32,7 @@ impl Upstream {
         };
         let (mut write, mut cluster) = (OutgoingWrite::exactly_once(), None);
         let deadline = Instant::now() + RPC_HOLD_TIMEOUT;
-        let mut current = self.current.subscribe();
+        let (mut current, _in_flight) = (self.current.subscribe(), self.proposals.read().await);
         let error = loop {
             if *self.has_left.borrow() {
                 break ProposeError::Stopping;
