@@ -1505,6 +1505,7 @@ paths:
                       properties:
                         ACLsEnabled: {type: boolean}
                         ACLDefaultPolicy: {type: string, enum: [allow, deny]}
+                        ACLPrimary: {type: string, description: "The datacenter from which a server copies ACLs, or empty."}
                         DefaultTokenPermissions:
                           description: |
                             Those of `acl:write`, `operator:write`, `key:write`, `session:write` and `key:read` that the

@@ -197,3 +197,54 @@ tests:
         exp_samples:
           - {labels: '{alertname="LictorDatacenterUnreachable", job="kv", destination="cut"}', value: 1}
           - {labels: '{alertname="LictorDatacenterUnreachable", job="kv", destination="partly"}', value: 1}
+
+  - name: one secondary copies the ACLs, one fails for a minute, and one fails with changing causes until it recovers
+    interval: 30s
+    input_series:
+      - {series: 'lictor_raft_has_leader{job="kv", instance="a"}', values: 1x20}
+      - {series: 'lictor_acl_replication_lag_seconds{job="healthy", instance="a", error="none"}', values: 1x20}
+      - {series: 'lictor_acl_replication_lag_seconds{job="brief", instance="a", error="unreachable"}', values: _ 30 60 stale}
+      - {series: 'lictor_acl_replication_lag_seconds{job="kv", instance="a", error="none"}', values: 1 stale _ _ _ 1x15}
+      - {series: 'lictor_acl_replication_lag_seconds{job="kv", instance="a", error="unreachable"}', values: _ 31 stale 91 stale}
+      - {series: 'lictor_acl_replication_lag_seconds{job="kv", instance="a", error="refused"}', values: _ _ 61 stale 121 stale}
+    alert_rule_test:
+      - alertname: LictorAclReplicationLag
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {job: kv, severity: warning}
+            exp_annotations:
+              summary: "ACL replication to kv lags by 1m 1s (error: refused). Tokens that were revoked in the primary datacenter may still work there."
+              runbook: docs/operations/runbooks/acl-replication.md
+      - alertname: LictorAclReplicationLag
+        eval_time: 1m30s
+        exp_alerts:
+          - exp_labels: {job: kv, severity: warning}
+            exp_annotations:
+              summary: "ACL replication to kv lags by 1m 31s (error: unreachable). Tokens that were revoked in the primary datacenter may still work there."
+              runbook: docs/operations/runbooks/acl-replication.md
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="LictorAclReplicationLag", job="kv"}', value: 1}
+      - expr: *firing
+        eval_time: 2m30s
+        exp_samples: []
+
+  - name: a primary, a secondary, and a secondary whose leader is configured as a primary
+    interval: 30s
+    input_series:
+      - {series: 'lictor_raft_has_leader{job="kv", instance="a"}', values: 1x10}
+      - {series: 'lictor_acl_replication_enabled{job="primary", instance="a"}', values: 0x10}
+      - {series: 'lictor_acl_replication_enabled{job="healthy", instance="a"}', values: 1x10}
+      - {series: 'lictor_acl_replication_lag_seconds{job="healthy", instance="b", error="none"}', values: 1x10}
+      - {series: 'lictor_acl_replication_enabled{job="kv", instance="a"}', values: 0x10}
+      - {series: 'lictor_acl_replication_enabled{job="kv", instance="b"}', values: 1x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m30s
+        exp_samples: []
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="LictorAclReplicationNotRunning", job="kv"}', value: 1}

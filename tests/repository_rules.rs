@@ -242,6 +242,7 @@ const NODE_MODULES: &[&str] = &[
     "snapshot",
     "membership",
     "federation",
+    "acl_replication",
     "keyring",
     "member_settings",
     "event_broadcast",

@@ -38,6 +38,26 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "Requests for datacenter {{ $labels.destination }} fail, because a server cannot reach it."}
 
+      # The error is not a label of the alert, because each change of the cause would resolve the alert and start another.
+      - alert: LictorAclReplicationLag
+        expr: max by (job) (lictor_acl_replication_lag_seconds) > 60
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            ACL replication to {{ $labels.job }} lags by {{ $value | humanizeDuration }} (error:
+            {{ range printf "topk(1, lictor_acl_replication_lag_seconds{job=%q})" $labels.job | query }}{{ .Labels.error }}{{ end }}).
+            Tokens that were revoked in the primary datacenter may still work there.
+          runbook: docs/operations/runbooks/acl-replication.md
+
+      # Only a leader that copies ACLs reports the lag.
+      - alert: LictorAclReplicationNotRunning
+        expr: max by (job) (lictor_acl_replication_enabled) == 1 unless on (job) lictor_acl_replication_lag_seconds
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "No server of {{ $labels.job }} copies ACLs. It has no leader, or its leader lacks primary_datacenter."
+          runbook: docs/operations/runbooks/acl-replication.md
+
       - alert: LictorFrequentLeaderChanges
         expr: increase(lictor_raft_leader_changes_total[15m]) > 3
         labels: {severity: warning}

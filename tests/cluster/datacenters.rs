@@ -1,5 +1,6 @@
-//! Several datacenters: joining, forwarding with `?dc=`, sessions, lookups, security and failures.
+//! Several datacenters: joining, forwarding with `?dc=`, sessions, lookups, security, ACL replication and failures.
 
+mod acl_replication;
 mod failures;
 mod joining;
 mod lookups;

@@ -50,6 +50,8 @@ pages! {
     #[ignore = "needs root or user namespaces"]
     "docs/getting-started/quick-start.md" => on_private_host(getting_started::quick_start),
     #[ignore = "needs root or user namespaces"]
+    "docs/operations/acl-replication.md" => on_private_host(operations::acl_replication),
+    #[ignore = "needs root or user namespaces"]
     "docs/operations/backups.md" => on_private_host(operations::backups),
     #[ignore = "needs root or user namespaces"]
     "docs/operations/client-agents.md" => on_private_host(operations::client_agents),

@@ -36,7 +36,7 @@ pub enum TokenKind {
     AgentRecovery,
     /// Used to register services and checks from configuration files that do not specify a token.
     ConfigFileServiceRegistration,
-    /// Accepted for compatibility. Lictor does not replicate between datacenters.
+    /// Used by the leader of a secondary datacenter to copy the ACLs of the primary.
     Replication,
     /// Used for DNS queries. If it is not set, the default token is used.
     Dns,

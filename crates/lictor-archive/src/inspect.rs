@@ -184,6 +184,7 @@ fn table_name(table: Table) -> &'static str {
         Table::AclRole => "ACLRole",
         Table::AclAuthMethod => "ACLAuthMethod",
         Table::AclBindingRule => "ACLBindingRule",
+        Table::AclStaged => "ACLStagedBatch",
         Table::Meta => "Meta",
     }
 }

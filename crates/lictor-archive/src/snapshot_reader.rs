@@ -35,7 +35,13 @@ impl SnapshotContents {
         let versions = self.state.services().map(|service| service.min_cluster_version());
         let nodes = self.state.nodes().map(|node| node.min_cluster_version());
         let sessions = self.state.sessions().map(|session| session.min_cluster_version());
-        versions.chain(nodes).chain(sessions).max().unwrap_or(0)
+        let staged = self.state.has_staged_acl_changes().then_some(2);
+        versions
+            .chain(nodes)
+            .chain(sessions)
+            .chain(staged)
+            .max()
+            .unwrap_or(0)
     }
 }
 

@@ -78,17 +78,29 @@ impl TokenResolver {
     }
 
     /// Returns `true` if the leader has yet to create the configured initial management token. Always `false`
-    /// on a client agent, whose state has no ACL objects.
+    /// on a client agent, whose state has no ACL objects, and in a secondary datacenter.
     pub fn is_initial_token_pending(&self) -> bool {
         !self.settings.initial_management.is_empty()
             && self.node.view().acl_bootstrap_index() == 0
-            && !self.node.is_client()
+            && self.creates_builtins()
     }
 
     /// Returns `true` if the leader has yet to create the management policy. That lasts for as long as the leader
-    /// has ACLs disabled. Always `false` on a client agent.
+    /// has ACLs disabled. Always `false` on a client agent, and in a secondary datacenter.
     pub fn is_management_policy_pending(&self) -> bool {
-        !self.node.is_client() && self.node.view().acl_policy(&MANAGEMENT_POLICY_ID).is_none()
+        self.creates_builtins() && self.node.view().acl_policy(&MANAGEMENT_POLICY_ID).is_none()
+    }
+
+    fn creates_builtins(&self) -> bool {
+        !self.node.is_client() && self.node.acl_primary().is_none()
+    }
+
+    /// Fails in a secondary datacenter, until `state` has a copy of the primary's ACLs.
+    pub(crate) fn check_replicated(&self, state: &State) -> Result<(), TokenError> {
+        let primary = self.node.uncopied_primary(state);
+        primary.map_or(Ok(()), |primary| {
+            Err(TokenError::NotReplicated(primary.to_owned()))
+        })
     }
 
     /// Returns `true` if the token is cached, is up to date with `state`, and may read `key`. `false` is not
@@ -119,6 +131,9 @@ impl TokenResolver {
         }
         if let Some(resolved) = cached.as_ref().filter(|resolved| resolved.is_valid(&state)) {
             return Ok(Arc::clone(resolved));
+        }
+        if let Err(error) = self.check_replicated(&state) {
+            return self.recovery(secret).ok_or(error);
         }
         let token = state
             .acl_token_by_secret(secret.as_str())
@@ -228,6 +243,10 @@ impl TokenResolver {
         };
         if !granted.acl_enabled {
             return Err(TokenError::DisabledOnServers);
+        }
+        if !granted.uncopied_primary.is_empty() {
+            self.token_cache.write().remove(&secret);
+            return Err(TokenError::NotReplicated(granted.uncopied_primary));
         }
         let token = granted.token.filter(|token| !is_expired(token));
         if token.is_none() && secret.as_str() != ANONYMOUS_SECRET {

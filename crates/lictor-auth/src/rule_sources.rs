@@ -181,6 +181,7 @@ impl TokenResolver {
         secret: &str,
         accessor: Option<&[u8]>,
     ) -> Result<TokenPermissions<'s>, TokenError> {
+        self.check_replicated(state)?;
         let secret = Some(secret).filter(|secret| !secret.is_empty());
         let token = match accessor {
             Some(accessor) => state.acl_token(accessor),

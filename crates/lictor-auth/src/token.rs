@@ -21,6 +21,12 @@ pub enum TokenError {
         "ACL system must be bootstrapped before making any requests that require authorization: ACL not found"
     )]
     NotBootstrapped,
+    /// This is a secondary datacenter that has no copy of the named primary's ACLs yet.
+    #[error(
+        "Permission denied: this datacenter has not copied the ACLs of its primary datacenter {0} yet; \
+         `lictor acl replication status` or /v1/acl/replication shows why"
+    )]
+    NotReplicated(String),
     /// One of the token's policies cannot be parsed. It cannot be skipped, because it might contain a deny
     /// rule.
     #[error("{0}")]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lictor_agent::{Agent, Config};
 use lictor_auth::{AclSettings, TokenResolver};
-use lictor_node::{AclConfig, Identity, Node};
+use lictor_node::{Identity, Node};
 use lictor_proto::builtin_acl::MANAGEMENT_POLICY_ID;
 
 #[tokio::test]
@@ -23,7 +23,7 @@ async fn initialization_is_pending_until_the_management_policy_exists() {
     let resolver = TokenResolver::new(&node, Arc::clone(agent.tokens()), AclSettings::default());
     assert!(resolver.is_management_policy_pending());
 
-    node.enable_acl_tasks(AclConfig::default());
+    node.enable_acl_tasks(String::new());
 
     let initialized = async {
         while resolver.is_management_policy_pending() {

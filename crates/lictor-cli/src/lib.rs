@@ -394,7 +394,7 @@ mod tests {
     #[test]
     fn every_command_that_reads_accepts_format_json() {
         // The last words of the commands that change something, run a server, or write files.
-        let others = "agent completion create debug delete demo deregister event exec force-leave import init join \
+        let others = "agent completion confirm create debug delete demo deregister event exec force-leave import init join \
                       keygen leave lock login logout mirror purge put raft-kv-demo recover register reload \
                       remove-peer restore rollback save set set-agent-token set-config transfer-leader";
         let root = Cli::command();

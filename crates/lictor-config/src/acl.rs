@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use crate::merged_config::MergedConfig;
 use crate::resolve_settings::{Result, invalid};
-use crate::runtime_config::{AclConfig, AgentTokens, DownPolicy};
+use crate::runtime_config::{AclConfig, AgentTokens, DownPolicy, RuntimeConfig};
 
 /// Returns the agent's own tokens. As in Consul, they apply even if ACLs are disabled here, because the servers may have
 /// them enabled.
 pub(crate) fn resolve_tokens(merged: &MergedConfig) -> AgentTokens {
-    let keys: [(_, &[_]); 5] = [
+    let keys: [(_, &[_]); 6] = [
         ("agent", &["acl.tokens.agent", "acl_agent_token"]),
         (
             "agent_recovery",
@@ -25,6 +25,10 @@ pub(crate) fn resolve_tokens(merged: &MergedConfig) -> AgentTokens {
         ),
         ("default", &["acl.tokens.default", "acl_token"]),
         ("dns", &["acl.tokens.dns"]),
+        (
+            "replication",
+            &["acl.tokens.replication", "acl_replication_token"],
+        ),
     ];
     let secrets = keys.into_iter().filter_map(|(kind, keys)| {
         let secret = keys.iter().find_map(|key| merged.text(key));
@@ -47,7 +51,6 @@ pub(crate) fn resolve_acl(merged: &MergedConfig) -> Result<Option<AclConfig>> {
             .unwrap_or_default()
             .to_owned()
     };
-    reject_remote_primary(merged)?;
     let allows_by_default = match &*text("acl.default_policy", "acl_default_policy") {
         "" | "allow" => true,
         "deny" => false,
@@ -85,23 +88,30 @@ pub(crate) fn resolve_acl(merged: &MergedConfig) -> Result<Option<AclConfig>> {
     }))
 }
 
-/// Rejects a primary datacenter other than the local one. Lictor does not replicate ACLs between datacenters,
-/// so the primary's tokens would be unknown here, and any API client could bootstrap a management token.
-fn reject_remote_primary(merged: &MergedConfig) -> Result<()> {
-    let Some(primary) = merged
-        .text("primary_datacenter")
-        .or(merged.text("acl_datacenter"))
-    else {
-        return Ok(());
+/// Checks the settings of a server whose primary datacenter is another one.
+pub(crate) fn check_secondary(mut config: RuntimeConfig) -> Result<RuntimeConfig> {
+    let Some(primary) = config.acl_primary().filter(|_| config.server) else {
+        return Ok(config);
     };
-    let local = merged.text("datacenter").unwrap_or_default();
-    if local.eq_ignore_ascii_case(primary) {
-        return Ok(());
+    let merged = &config.merged;
+    // As in Consul, the deprecated key of the token also enables replication.
+    let is_enabled = merged.text("acl_replication_token").is_some()
+        || (merged.flag("acl.enable_token_replication"))
+            .or(merged.flag("enable_acl_replication"))
+            .unwrap_or(false);
+    if !is_enabled {
+        return invalid(format!(
+            "acl.enable_token_replication: must be true, because primary_datacenter is {primary:?}; Lictor resolves tokens \
+             only from its own copies"
+        ));
     }
-    invalid(format!(
-        "primary_datacenter: ACL replication from datacenter {primary:?} is not supported; remove \
-         this key and create separate tokens and policies in {local:?}"
-    ))
+    if (config.acl.as_ref()).is_some_and(|acl| !acl.initial_management.is_empty()) {
+        let text = format!(
+            "acl.tokens.initial_management has no effect, because the tokens come from the primary datacenter {primary}"
+        );
+        config.warnings.push(text);
+    }
+    Ok(config)
 }
 
 /// Returns how long a client agent caches a resolved token. A token is cached together with its policies and
@@ -151,11 +161,28 @@ mod tests {
     }
 
     #[test]
-    fn remote_primary_datacenter_is_rejected() {
-        let of = |primary: &str| json!({"acl": {"enabled": true}, "datacenter": "dc2", "primary_datacenter": primary});
+    fn secondary_server_needs_token_replication() {
+        let resolve = |is_server: bool, extra: Value| {
+            let mut keys = json!({"acl": {"enabled": true}, "datacenter": "dc2", "primary_datacenter": "DC1", "server": is_server});
+            let keys = keys.as_object_mut().unwrap();
+            keys.extend(extra.as_object().unwrap().clone());
+            let config = crate::resolve_settings::resolve(keys.clone(), Vec::new(), Vec::new(), true);
+            let primary = config.map(|config| config.acl_primary().map(str::to_owned));
+            primary.map_err(|error| error.to_string())
+        };
+        let secondary = Ok(Some("dc1".to_owned()));
 
-        assert!(read(&of("DC2")).is_ok());
-        let error = read(&of("dc1")).expect_err("a remote primary datacenter should be rejected");
-        assert!(error.starts_with("primary_datacenter: "), "{error}");
+        let error = resolve(true, json!({})).unwrap_err();
+        assert!(error.starts_with("acl.enable_token_replication: "), "{error}");
+        for extra in [
+            json!({"acl": {"enabled": true, "enable_token_replication": true}}),
+            json!({"enable_acl_replication": true}),
+            json!({"acl_replication_token": "secret"}),
+        ] {
+            assert_eq!(resolve(true, extra), secondary);
+        }
+        assert_eq!(resolve(false, json!({})), secondary);
+        assert_eq!(resolve(true, json!({"acl": {"enabled": false}})), Ok(None));
+        assert_eq!(resolve(true, json!({"primary_datacenter": "DC2"})), Ok(None));
     }
 }

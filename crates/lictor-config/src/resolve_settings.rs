@@ -56,7 +56,7 @@ pub(crate) fn resolve(
     let datacenter = datacenter(&merged, "datacenter")?.unwrap_or_default();
     let node_name = node_name(merged.text("node_name"))?;
     let peer_tls = tls::internal_rpc(&merged, server, (&node_name, &datacenter), &mut warnings)?;
-    Ok(RuntimeConfig {
+    acl::check_secondary(RuntimeConfig {
         dev,
         server,
         bootstrap,
@@ -121,7 +121,10 @@ pub(crate) fn resolve(
 }
 
 fn primary_datacenter(merged: &MergedConfig, own: &str) -> Result<String> {
-    Ok(datacenter(merged, "primary_datacenter")?.unwrap_or_else(|| own.to_owned()))
+    let named = datacenter(merged, "primary_datacenter")?.or(datacenter(merged, "acl_datacenter")?);
+    Ok(named
+        .filter(|name| !name.is_empty())
+        .unwrap_or_else(|| own.to_owned()))
 }
 
 fn log(merged: &MergedConfig) -> Result<LogSettings> {

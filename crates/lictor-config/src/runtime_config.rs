@@ -155,6 +155,11 @@ pub struct RuntimeConfig {
 }
 
 impl RuntimeConfig {
+    /// Returns the datacenter from which this one copies its ACLs, if they are enabled and that is another one.
+    pub fn acl_primary(&self) -> Option<&str> {
+        (self.acl.is_some() && self.primary_datacenter != self.datacenter).then_some(&self.primary_datacenter)
+    }
+
     /// Returns the keys that differ in `new` and take effect only after a restart.
     pub fn keys_requiring_restart(&self, new: &Self) -> Vec<String> {
         let keys = schema::leaves().filter(|(name, key)| {

@@ -167,11 +167,13 @@ pub(crate) const ROOT: &[Key] = &[
     key("acl", Object(ACL), ""),
     key("acl_agent_master_token", Text, "deprecated alias of `acl.tokens.agent_recovery`").reloadable(),
     key("acl_agent_token", Text, "deprecated alias of `acl.tokens.agent`").reloadable(),
-    key("acl_datacenter", Text, "deprecated; setting it enables ACLs unless `acl.enabled` is false, as in Consul"),
+    key("acl_datacenter", Text, "deprecated alias of `primary_datacenter`; setting it enables ACLs unless `acl.enabled` is false, as in Consul"),
     key("acl_default_policy", Text, "deprecated alias of `acl.default_policy`"),
     key("acl_down_policy", Text, "deprecated alias of `acl.down_policy`"),
     key("acl_enable_key_list_policy", Bool, "deprecated alias of `acl.enable_key_list_policy`"),
     key("acl_master_token", Text, "deprecated alias of `acl.tokens.initial_management`").reloadable(),
+    key("acl_replication_token", Text, "deprecated alias of `acl.tokens.replication`; setting it enables `acl.enable_token_replication`")
+        .reloadable(),
     key("acl_token", Text, "deprecated alias of `acl.tokens.default`").reloadable(),
     key("acl_ttl", Duration, "deprecated alias of `acl.token_ttl`"),
     key("addr", Texts,
@@ -247,6 +249,7 @@ pub(crate) const ROOT: &[Key] = &[
     key("enable_agent_tls_for_checks", Bool,
         "make TLS health checks present the certificate and trust the CAs of `tls.internal_rpc`, and expect the \
          name `server_name` unless they set `TLSServerName`").default("false"),
+    key("enable_acl_replication", Bool, "deprecated alias of `acl.enable_token_replication`"),
     key("enable_local_script_checks", Bool,
         "allow script checks that are defined in configuration files")
         .flag("enable-local-script-checks", "").default("false"),
@@ -285,7 +288,8 @@ pub(crate) const ROOT: &[Key] = &[
     key("pid_file", Text, "file that holds the process ID while the agent runs").flag("pid-file", "FILE"),
     key("ports", Object(PORTS), ""),
     key("primary_datacenter", Text,
-        "must equal `datacenter` if ACLs are enabled, because ACLs are not replicated between datacenters").default_description("`datacenter`"),
+        "datacenter from which this one [copies](../operations/acl-replication.md) its policies, roles and global tokens")
+        .default_description("`datacenter`"),
     key("reconnect_timeout", Duration,
         "on a server, time after a client agent's failure at which its node is deregistered, unless the agent sets \
          `advertise_reconnect_timeout`")
@@ -355,7 +359,6 @@ pub(crate) const ROOT: &[Key] = &[
         .default_description("none").reloadable(),
     ignored("acl_disabled_ttl"),
     ignored("acl_enforce_version_8"),
-    ignored("acl_replication_token"),
     ignored("ae_interval"),
     ignored("cache"),
     ignored("check_deregister_interval_min"),
@@ -368,7 +371,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("disable_coordinates"),
     ignored("disable_kv_key_validation"),
     ignored("disable_remote_exec"),
-    ignored("enable_acl_replication"),
     ignored("enable_central_service_config"),
     ignored("enable_debug"),
     ignored("experiments"),
@@ -433,6 +435,7 @@ const ACL: &[Key] = &[
     key("enable_key_list_policy", Bool, "require the `list` permission for listing keys").default_description("false"),
     key("enable_token_persistence", Bool, "persist tokens that are set through `/v1/agent/token/` across restarts")
         .default_description("false"),
+    key("enable_token_replication", Bool, "must be true on a server whose `primary_datacenter` is another one").default_description("false"),
     key("enabled", Bool, "enforce [ACLs](../operations/security.md), which limit each request to the permissions of its token").default_description("false"),
     key("policy_ttl", Duration, "how long a client agent caches a policy; the shortest of the token, policy and role TTLs \
      applies to all three").default_description("`acl.token_ttl`"),
@@ -440,7 +443,6 @@ const ACL: &[Key] = &[
      to all three").default_description("`acl.token_ttl`"),
     key("token_ttl", Duration, "how long a client agent caches a resolved token").default("30s"),
     key("tokens", Object(ACL_TOKENS), ""),
-    ignored("enable_token_replication"),
     rejected(ignored("msp_disable_bootstrap"),
         "not supported, so any client could still bootstrap ACLs; set acl.tokens.initial_management \
          instead"),
@@ -459,8 +461,8 @@ const ACL_TOKENS: &[Key] = &[
         "secret ID of a management token that each new leader creates if it is missing")
         .default_description("none; use `lictor acl bootstrap`").reloadable(),
     key("master", Text, "deprecated alias of `acl.tokens.initial_management`").reloadable(),
+    key("replication", Text, "token of the primary datacenter with `acl = \"write\"`, with which a secondary's leader copies ACLs").reloadable(),
     ignored("managed_service_provider"),
-    ignored("replication"),
 ];
 
 #[rustfmt::skip]

@@ -45,6 +45,8 @@ const POLICIES: [([u8; 16], &str, &str, &str); 2] = [
 pub struct AclConfig {
     /// Secret of the initial management token (`acl.tokens.initial_management`), or empty if there is none.
     pub initial_management: String,
+    /// Whether another datacenter is the primary. The leader then creates nothing, and reaps only local tokens.
+    pub is_secondary: bool,
 }
 
 impl fmt::Debug for AclConfig {
@@ -79,12 +81,15 @@ pub struct DueAclCommand {
 }
 
 impl AclCheck {
-    /// Returns the event that reports which command is due in `state`. It takes a few lookups, regardless of
-    /// the size of the state.
+    /// Returns the event that reports which command is due in `state`. It takes a few lookups. A secondary also skips
+    /// the expired tokens whose deletion has not arrived from its primary.
     pub fn run(&self, state: &State, inputs: AclCheckInputs) -> Event {
-        let due = match missing_builtin(state, &self.config.initial_management, inputs) {
+        let is_secondary = self.config.is_secondary;
+        let missing =
+            (!is_secondary).then(|| missing_builtin(state, &self.config.initial_management, inputs));
+        let due = match missing.flatten() {
             Some((name, command)) => Some((Some(name), command)),
-            None => reap_command(state, inputs.now_ns).map(|command| (None, command)),
+            None => reap_command(state, inputs.now_ns, is_secondary).map(|command| (None, command)),
         };
         let due = due.map(|(builtin, command)| Box::new(DueAclCommand { builtin, command }));
         Event::AclsChecked(self.epoch, due)
@@ -144,7 +149,10 @@ impl AclTasks {
             .take_if(|(at, after)| *at <= now && *after <= applied)?;
         self.is_config_changed = false;
         let config = if self.initialized_term == Some(term) {
-            AclConfig::default()
+            AclConfig {
+                initial_management: String::new(),
+                is_secondary: config.is_secondary,
+            }
         } else {
             config.clone()
         };
@@ -238,11 +246,14 @@ fn missing_builtin(
 }
 
 /// Returns the command that deletes the token that expired first, if any has expired.
-fn reap_command(state: &State, now_ns: u64) -> Option<Command> {
-    let first = state.acl_tokens_by_expiry().next();
-    let expired = first.filter(|token| token.is_expired_at(now_ns))?;
+fn reap_command(state: &State, now_ns: u64, is_secondary: bool) -> Option<Command> {
+    let mut expired = (state.acl_tokens_by_expiry()).take_while(|token| token.is_expired_at(now_ns));
+    let expired = expired.find(|token| token.local || !is_secondary)?;
     let row = Some(acl_delete::Row::Token(expired.accessor.clone()));
-    Some(Command::AclDelete(AclDelete { row }))
+    Some(Command::AclDelete(AclDelete {
+        row,
+        keeps_acl_copies: false,
+    }))
 }
 
 /// Returns rules that grant `access` to every resource, formatted like Consul's built-in policies.

@@ -18,6 +18,7 @@ pub(crate) mod limits;
 pub(crate) mod origin_check;
 pub(crate) mod path;
 pub(crate) mod position;
+pub(crate) mod primary_datacenter;
 pub(crate) mod query_string;
 pub(crate) mod rate_limit;
 pub(crate) mod read_options;

@@ -115,8 +115,7 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         transport.serve_tunnels(tunnels);
     }
     if let Some(access) = &api.options().acl {
-        let initial_management = access.initial_management.clone();
-        node.enable_acl_tasks(lictor_node::AclConfig { initial_management });
+        node.enable_acl_tasks(access.initial_management.clone());
     }
     let forwarder = Arc::clone(&server.forwarder);
     transport.spawn_until_drain(async move {

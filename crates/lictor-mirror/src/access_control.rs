@@ -33,6 +33,17 @@ enum AccessControl {
     },
 }
 
+/// Returns the datacenter from which the target copies its ACLs, if there is one.
+pub(crate) async fn acl_primary(target: &mut RemoteStore) -> Result<Option<String>, StepError> {
+    let status = get(target, ApiRequest::get("acl/replication"))
+        .await?
+        .unwrap_or_default();
+    let primary = status["SourceDatacenter"]
+        .as_str()
+        .filter(|name| !name.is_empty());
+    Ok(primary.map(str::to_owned))
+}
+
 /// Describes a way in which the target protects the mirrored data less than the source, if there is one.
 pub(crate) async fn target_weakness(
     source: &mut RemoteStore,

@@ -20,6 +20,15 @@ pub enum MirrorError {
         /// The setting or permission in which the target is weaker.
         reason: String,
     },
+    /// The target would pass the copied ACL objects on to its primary datacenter, and overwrite them there.
+    #[error(
+        "Error! The target is a secondary datacenter, which copies its ACLs from {primary}. Mirror the tokens into \
+         that datacenter, and use -force with an -include that lacks them here"
+    )]
+    SecondaryTarget {
+        /// The name of the target's primary datacenter.
+        primary: String,
+    },
     /// An excluded prefix covers the whole mirrored prefix, so there are no keys to copy.
     #[error("Error! Nothing to copy: the entire mirrored prefix is under the excluded prefix {excluded:?}")]
     NothingToCopy {

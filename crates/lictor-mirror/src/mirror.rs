@@ -14,7 +14,7 @@ use lictor_client::Client;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::access_control::target_weakness;
+use crate::access_control::{acl_primary, target_weakness};
 use crate::key_diff::{Difference, KeyDiff, LockStates};
 use crate::metrics::MirrorMetrics;
 use crate::non_kv_resources::ResourceMirror;
@@ -22,7 +22,7 @@ use crate::proxy;
 use crate::remote_store::{RemoteStore, STATE_PREFIX};
 use crate::txn_writer::{MirrorState, TxnWriter};
 use crate::write_tracker::WriteTracker;
-use crate::{Console, MirrorError, MirrorOptions, Mode, Outcome, StepError};
+use crate::{Console, MirrorDataKind, MirrorError, MirrorOptions, Mode, Outcome, StepError};
 
 /// Maximum number of differing keys that are listed individually.
 const LISTED_DIFFERENCES_MAX: u64 = 20;
@@ -107,6 +107,7 @@ pub async fn run(
     {
         return Err(MirrorError::WeakerAccessControl { reason });
     }
+    mirror.check_owns_acls(&options.include).await?;
     mirror.check_no_enclosing_mirror().await?;
     let resume_state = mirror.check_target(force).await?;
     if options.mode == Mode::DryRun {
@@ -178,6 +179,15 @@ impl Mirror {
             mirror = Self::new(options, source, target, bar)?;
         }
         Ok((mirror, saved_state))
+    }
+
+    async fn check_owns_acls(&mut self, include: &[MirrorDataKind]) -> Result<(), MirrorError> {
+        if (include.iter()).any(|kind| matches!(kind, MirrorDataKind::Tokens | MirrorDataKind::All))
+            && let Some(primary) = acl_primary(&mut self.target).await?
+        {
+            return Err(MirrorError::SecondaryTarget { primary });
+        }
+        Ok(())
     }
 
     fn new(

@@ -166,7 +166,7 @@ impl Federation {
         Ok(())
     }
 
-    fn check_enabled(&self) -> Result<Arc<ClusterMembership>, FederationRefused> {
+    pub(crate) fn check_enabled(&self) -> Result<Arc<ClusterMembership>, FederationRefused> {
         let (membership, datacenter) = (self.replica.membership(), || {
             self.replica.identity.datacenter.clone()
         });

@@ -21,11 +21,12 @@
 //! 1. Building blocks: `busy_poll`, `clock`, `node_identity`, `mailbox`, `metrics`.
 //! 2. `published_state`, the published state and Raft status, and `transport`, the connections to other servers.
 //! 3. One module per subject, whose types own its state and logic: `value_repair`, `read`, `write`, `session`,
-//!    `lock_queue`, `state_hash_check`, `snapshot`, `membership`, `federation`, `keyring`, `event_broadcast`,
-//!    `client_agent`.
+//!    `lock_queue`, `state_hash_check`, `snapshot`, `membership`, `federation`, `acl_replication`, `keyring`,
+//!    `event_broadcast`, `client_agent`.
 //! 4. `subsystem_wiring` connects the subjects, and `pipeline`, `peer_handler` and `metrics_export` call them.
 //! 5. `node` is the public facade, and `sim_node` runs it without threads for the simulator.
 
+mod acl_replication;
 mod busy_poll;
 mod client_agent;
 mod clock;
@@ -55,6 +56,7 @@ mod transport;
 mod value_repair;
 mod write;
 
+pub use acl_replication::{AclReplicationHooks, cause_label};
 pub use busy_poll::BusyPoll;
 pub use client_agent::destination::Destination;
 pub use client_agent::enrollment::EnrollmentOptions;
@@ -67,7 +69,7 @@ pub use federation::remote_datacenter::{NO_PATH_MESSAGE, RemoteDatacenter, UNREA
 pub use federation::{FederationOptions, FederationRefused};
 pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus};
 pub use lictor_core::{
-    AclCheckInputs, AclConfig, AttemptEnd, AutopilotConfig, BootstrapStore, CheckpointError, CheckpointStore,
+    AclCheckInputs, AttemptEnd, AutopilotConfig, BootstrapStore, CheckpointError, CheckpointStore,
     ClusterHealth, ClusterMembership, DatacenterLink, DiskUsage, JoinSettings, LinkStatus, ProposeError,
     ReadWatermark, Verdict, Volume, WriteSet, WriteStatus, describe_promotion_blocker,
 };

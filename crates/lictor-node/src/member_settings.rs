@@ -117,6 +117,7 @@ impl SettingsCollector {
             server: self.replica.settings.get().map(|settings| MemberSettings {
                 datacenters: self.federation.contacts(),
                 wan_join_failures: self.federation.join_failures(),
+                acl_primary: self.replica.acl_primary.get().cloned().unwrap_or_default(),
                 ..settings
             }),
             agents: requested.collect(),

@@ -112,6 +112,7 @@ pub(crate) async fn encode(subsystems: &Subsystems, encoder: &mut MetricsEncoder
     );
     subsystems.values.encode_metrics(encoder);
     subsystems.backup.encode_metrics(encoder);
+    subsystems.acl_replication.encode_metrics(encoder);
     encode_peers(transport, encoder, &membership);
     proposer.quota.encode_metrics(&replica.view(), encoder);
     encoder.gauge(

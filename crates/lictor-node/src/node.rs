@@ -2,6 +2,7 @@
 //! delegates all other calls to the subsystems. The submodules hold the calls for operators and for client
 //! agents.
 
+mod acl_replication;
 mod client_agent;
 mod federation;
 mod operator;
@@ -246,10 +247,14 @@ impl Node {
     }
 
     /// Makes this server create the built-in ACL policies and tokens, and reap expired tokens, whenever it is
-    /// the leader. Call it at startup and after each reload. Does nothing on a client agent.
-    pub fn enable_acl_tasks(&self, config: AclConfig) {
+    /// the leader. `initial_management` is the secret of a management token to create, or empty. Call it at startup and after
+    /// each reload. Does nothing on a client agent.
+    pub fn enable_acl_tasks(&self, initial_management: String) {
         if !self.is_client() {
-            self.replica().notify(Event::EnableAcls(config));
+            self.replica().notify(Event::EnableAcls(AclConfig {
+                initial_management,
+                is_secondary: self.acl_primary().is_some(),
+            }));
         }
     }
 

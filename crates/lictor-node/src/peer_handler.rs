@@ -112,6 +112,12 @@ impl PeerHandler {
                 };
                 handler(None, lookup)
             }),
+            (rpc_kind::ACL_REPLICATION, _) => {
+                let replication = Arc::clone(&subsystems.acl_replication);
+                respond(body, |request| async move {
+                    leader_reply::encode(replication.handle_request(&request).await)
+                })
+            }
             (rpc_kind::WAN_WRITES_SINCE, _) => {
                 let datacenter = federation.datacenter(&String::from_utf8_lossy(&body));
                 Box::pin(async move {
@@ -337,7 +343,7 @@ impl Handler for PeerHandler {
             | rpc_kind::LEAVE
             | rpc_kind::OPERATOR
             | rpc_kind::TIMER_HANDOVER => Self::on_membership_rpc(subsystems, from, kind, body),
-            rpc_kind::WAN_GREETING | rpc_kind::WAN_LOOKUP | rpc_kind::WAN_WRITES_SINCE => {
+            rpc_kind::WAN_GREETING..=rpc_kind::ACL_REPLICATION => {
                 Self::on_wan_rpc(&subsystems, from, kind, body)
             }
             _ => Self::on_client_agent_rpc(subsystems, from, kind, body),
@@ -364,6 +370,9 @@ impl Handler for PeerHandler {
             }
             rpc_kind::AGENT_TUNNEL | rpc_kind::WAN_TUNNEL => {
                 Box::pin(async move { agents.serve_tunnel(&from, stream).await })
+            }
+            rpc_kind::WAN_ACL_COPY => {
+                Box::pin(async move { subsystems.acl_replication.serve_secondary(&from, stream).await })
             }
             rpc_kind::AGENT_ROWS => Box::pin(async move { agents.send_rows(&from.identity, stream).await }),
             rpc_kind::RESOLVE_LARGE_TOKEN => Box::pin(async move { agents.send_token(&head, stream).await }),

@@ -91,6 +91,8 @@ pub(crate) struct Replica {
     pub(crate) membership: ArcSwap<ClusterMembership>,
     /// Wakes the discovery of other datacenters, for example because the membership has changed.
     pub(crate) wake_federation: tokio::sync::Notify,
+    /// The primary datacenter, if ACLs are enabled and that is another one.
+    pub(crate) acl_primary: OnceLock<String>,
     pub(crate) raft_status: RaftStatus,
     pub(crate) lag: Lag,
     pub(crate) disk: DiskMonitor,
@@ -158,6 +160,7 @@ impl Replica {
             view: ArcSwap::default(),
             membership: ArcSwap::default(),
             wake_federation: tokio::sync::Notify::new(),
+            acl_primary: OnceLock::new(),
             raft_status: RaftStatus::new(),
             lag: Lag::default(),
             disk: DiskMonitor::default(),
@@ -189,6 +192,18 @@ impl Replica {
     /// Returns the latest applied state: a consistent, immutable view that later writes do not affect.
     pub(crate) fn view(&self) -> arc_swap::Guard<Arc<State>> {
         self.view.load()
+    }
+
+    /// On a server, returns the primary datacenter if `state` still lacks its ACLs. Even a request without a token must then be
+    /// denied, because the primary's anonymous token may have rules that deny it.
+    pub(crate) fn uncopied_primary(&self, state: &State) -> Option<&str> {
+        let primary = self.acl_primary.get()?;
+        state.has_no_acl_data().then_some(primary)
+    }
+
+    /// Returns whether this is a server of a secondary datacenter that has copied ACLs.
+    pub(crate) fn has_acl_copies(&self) -> bool {
+        self.acl_primary.get().is_some() && self.view().acl_source().is_some()
     }
 
     /// Records this log position as served to readers, before the state at that position becomes visible.

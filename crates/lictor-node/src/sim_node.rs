@@ -10,7 +10,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use lictor_core::{
-    AclCheckInputs, AclConfig, BootstrapStore, CheckpointStore, Event, JoinSettings, ReadWatermark, address,
+    AclCheckInputs, BootstrapStore, CheckpointStore, Event, JoinSettings, ReadWatermark, address,
 };
 use lictor_peer::{Handler as _, Identity as PeerIdentity, RemotePeer, Role as PeerRole};
 use lictor_proto::v1::ServerRow;
@@ -113,6 +113,7 @@ impl SimMember {
             cluster: None,
             role: PeerRole::Server,
             has_cluster_key: false,
+            has_certificate: false,
             max_cluster_version: CLUSTER_VERSION_MAX,
             socket: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
         }
@@ -178,11 +179,11 @@ impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
     /// Calls [`Node::enable_acl_tasks`], with `inputs` in place of the wall clock and random IDs.
     pub fn enable_acl_tasks(
         &mut self,
-        config: AclConfig,
+        initial_management: String,
         inputs: impl Fn() -> AclCheckInputs + Send + 'static,
     ) {
         self.stages.raft.acl_inputs = Box::new(inputs);
-        self.node.enable_acl_tasks(config);
+        self.node.enable_acl_tasks(initial_management);
     }
 
     /// Returns this server's Raft status.

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::acl_replication::AclReplication;
 use crate::client_agent::certificate_issuer::CertificateIssuer;
 use crate::client_agent::server_side::AgentService;
 use crate::event_broadcast::Broadcasts;
@@ -45,6 +46,7 @@ pub(crate) struct Subsystems {
     pub(crate) backup: BackupProgress,
     pub(crate) members: Arc<Members>,
     pub(crate) federation: Arc<Federation>,
+    pub(crate) acl_replication: Arc<AclReplication>,
     pub(crate) keyrings: Arc<Keyrings>,
     pub(crate) settings: Arc<SettingsCollector>,
     pub(crate) broadcasts: Arc<Broadcasts>,
@@ -70,6 +72,7 @@ impl Subsystems {
         let backup = BackupProgress::new(&transport);
         let members = Members::new(&replica, &transport, &proposer);
         let federation = Federation::new(&replica, &transport, &members);
+        let acl_replication = AclReplication::new(&replica, &transport, &reads, &proposer, &federation);
         let keyrings = Keyrings::new(&replica, &transport);
         let settings = SettingsCollector::new(&replica, &transport, &federation);
         let broadcasts = Broadcasts::new(&transport);
@@ -92,6 +95,7 @@ impl Subsystems {
             backup,
             members,
             federation,
+            acl_replication,
             keyrings,
             settings,
             broadcasts,

@@ -236,6 +236,12 @@ impl Proposer {
         {
             set.start_token_ttl(unix_time_ns());
         }
+        if matches!(**command, Command::AclDelete(_))
+            && let Command::AclDelete(delete) = command.to_mut()
+        {
+            delete.keeps_acl_copies = self.replica.has_acl_copies();
+        }
+        self.check_acl_owner(command)?;
         self.check_disk(command)?;
         if !matches!(
             **command,
@@ -264,6 +270,25 @@ impl Proposer {
             Ok(rows @ 1..) => self.work_permits.acquire_many(rows).await.ok(),
             _ => None,
         })
+    }
+
+    /// Refuses a global ACL object in a secondary datacenter. It can come from a login, or from a server whose configuration
+    /// lacks `primary_datacenter`.
+    fn check_acl_owner(&self, command: &Command) -> Result<(), ProposeError> {
+        let Some(primary) = self.replica.acl_primary.get() else {
+            return Ok(());
+        };
+        let is_global = match command {
+            Command::AclSet(set) => set.is_global(),
+            Command::AclDelete(delete) => self.replica.view().deletes_global_acl(delete),
+            command => matches!(command, Command::AclBootstrap(_)),
+        };
+        if !is_global {
+            return Ok(());
+        }
+        Err(ProposeError::Refused(format!(
+            "policies, roles and global tokens can be written only in the primary datacenter {primary}"
+        )))
     }
 
     /// Returns an error if there is no disk space for `command`. The error names the history if a purge would free space.

@@ -51,6 +51,7 @@ pub(crate) struct Authentication<'a> {
 pub(crate) struct Authenticated {
     pub(crate) role: Role,
     pub(crate) has_cluster_key: bool,
+    pub(crate) has_certificate: bool,
 }
 
 /// The TLS configurations for both sides of a connection with a cluster key.
@@ -241,7 +242,7 @@ impl<'a> Authentication<'a> {
         key: Option<CancellationToken>,
         requires_key: bool,
     ) -> Result<Authenticated, String> {
-        let has_cluster_key = key.is_some();
+        let (has_cluster_key, has_certificate) = (key.is_some(), ca.is_some());
         if !has_cluster_key && (requires_key || self.mode == SecurityMode::Key) {
             return Err(format!("{DIFFERENT_KEY}, or none (encrypt)"));
         }
@@ -258,6 +259,7 @@ impl<'a> Authentication<'a> {
         Ok(Authenticated {
             role,
             has_cluster_key,
+            has_certificate,
         })
     }
 

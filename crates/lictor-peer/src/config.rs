@@ -80,6 +80,8 @@ pub struct RemotePeer {
     pub role: Role,
     /// Whether the peer has proved a cluster key. No other peer may learn or change the keys.
     pub has_cluster_key: bool,
+    /// Whether the peer has presented a certificate from a trusted CA. With this or a cluster key, the connection is encrypted.
+    pub has_certificate: bool,
     /// The highest cluster version that the peer supports.
     pub max_cluster_version: u32,
     /// The remote socket address of the connection.

@@ -501,6 +501,7 @@ fn parse_hello(hello: v1::PeerHello, peer: Authenticated, socket: SocketAddr) ->
         cluster,
         role: peer.role,
         has_cluster_key: peer.has_cluster_key,
+        has_certificate: peer.has_certificate,
         max_cluster_version: hello.max_cluster_version,
         socket,
     })

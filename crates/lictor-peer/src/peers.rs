@@ -218,6 +218,11 @@ impl Peers {
         security.requires_key_of_servers() || security.certificates.policy().verify_server_hostname
     }
 
+    /// Returns `true` if this agent never dials a server without encryption.
+    pub fn requires_encryption(&self) -> bool {
+        self.0.local.security.outgoing_mode() != crate::security::SecurityMode::Plaintext
+    }
+
     /// Returns the peers that this server trusts more than an operator may expect.
     pub fn weakness(&self) -> Option<Weakness> {
         self.0.local.security.weakness()

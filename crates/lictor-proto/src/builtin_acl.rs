@@ -33,6 +33,15 @@ impl AclTokenRow {
 }
 
 impl AclSet {
+    /// Returns whether the command writes a policy, a role or a global token. Only the primary datacenter may.
+    pub fn is_global(&self) -> bool {
+        match &self.row {
+            Some(acl_set::Row::Token(token)) => !token.local,
+            Some(acl_set::Row::Policy(_) | acl_set::Row::Role(_)) => true,
+            Some(acl_set::Row::AuthMethod(_) | acl_set::Row::BindingRule(_)) | None => false,
+        }
+    }
+
     /// Makes a token that was requested with a lifetime live from `now_ns`, which is Unix time.
     pub fn start_token_ttl(&mut self, now_ns: u64) {
         let ttl_ns = std::mem::take(&mut self.token_ttl_ns);

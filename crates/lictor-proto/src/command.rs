@@ -16,8 +16,8 @@ use crate::v1::{
 /// The members of a cluster agree on a version that all of them support, and never write a command that needs
 /// a higher one.
 ///
-/// Version 2 adds network coordinates, the autopilot settings of Consul Enterprise, writes that can be repeated, and
-/// federation with its nodeless sessions.
+/// Version 2 adds network coordinates, the autopilot settings of Consul Enterprise, writes that can be repeated,
+/// federation with its nodeless sessions, and ACL replication.
 ///
 /// Every release supports version 1. Negative service ports require it, although no release has a lower version.
 /// The simulator runs servers that are limited to version 0, and so tests rolling upgrades with a real command.
@@ -121,7 +121,8 @@ impl Command {
                 });
                 services.map(ServiceRow::min_cluster_version).max().unwrap_or(0)
             }
-            Self::CoordinateSet(_) | Self::ClockTick(_) => 2,
+            Self::CoordinateSet(_) | Self::ClockTick(_) | Self::AclReplicate(_) => 2,
+            Self::Restore(restore) if restore.keeps_acl_copies => 2,
             Self::SessionCreate(create) => create.session.as_ref().map_or(0, SessionRow::min_cluster_version),
             Self::Adopt(adopt) => adopt
                 .sessions
@@ -226,6 +227,7 @@ impl Command {
             Self::AclSet(_) => 80,
             Self::AclDelete(_) => 81,
             Self::AclBootstrap(_) => 82,
+            Self::AclReplicate(_) => 83,
             Self::Adopt(_) => 90,
             Self::Cleanup(_) => 95,
             Self::KvRetentionSet(_) => 100,

@@ -48,6 +48,7 @@ fn generate(proto: &Path, out: &Path) -> Result<(), Box<dyn Error>> {
         .boxed(".lictor.v1.Entry.command.register")
         .boxed(".lictor.v1.Entry.command.acl_set")
         .boxed(".lictor.v1.Entry.command.acl_bootstrap")
+        .boxed(".lictor.v1.Entry.command.acl_replicate")
         .out_dir(out)
         .compile_fds(descriptors)?;
     Ok(())

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use lictor_core::Link;
 use lictor_node::{
-    AclCheckInputs, AclConfig, AutopilotConfig, Node, PeerTransport as _, ReadWatermark, SimMember, SimNode,
+    AclCheckInputs, AutopilotConfig, Node, PeerTransport as _, ReadWatermark, SimMember, SimNode,
 };
 use lictor_proto::v1::{Entry, NodeRow, ProposeRequest, Register, ServiceRow};
 use lictor_proto::{CLUSTER_VERSION_MAX, Command, LogIndex, RaftId};
@@ -215,7 +215,7 @@ fn configure(sim_node: &mut SimNode<RecordingLog<MemLog>, SimCheckpoint>, id: u6
         ..AutopilotConfig::default()
     });
     let initial_management = INITIAL_MANAGEMENT.to_owned();
-    sim_node.enable_acl_tasks(AclConfig { initial_management }, move || {
+    sim_node.enable_acl_tasks(initial_management, move || {
         let now_ns = (tokio::time::Instant::now().into_std() - epoch).as_nanos();
         AclCheckInputs {
             now_ns: u64::try_from(now_ns).unwrap_or(u64::MAX),

@@ -5,7 +5,10 @@
 use std::sync::Arc;
 
 use lictor_proto::Sha256;
-use lictor_proto::v1::{AclAuthMethodRow, AclBindingRuleRow, AclPolicyRow, AclRoleRow, AclTokenRow};
+use lictor_proto::v1::{
+    AclAuthMethodRow, AclBindingRuleRow, AclDelete, AclPolicyRow, AclRoleRow, AclSource, AclStagedRow,
+    AclTokenRow, acl_delete,
+};
 
 use crate::State;
 use crate::composite_key::Key;
@@ -20,6 +23,8 @@ pub(crate) struct AclTables {
     pub(crate) roles: IndexedTable<AclRoleRow>,
     pub(crate) methods: IndexedTable<AclAuthMethodRow>,
     pub(crate) bindings: IndexedTable<AclBindingRuleRow>,
+    pub(crate) staged: IndexedTable<AclStagedRow>,
+    pub(crate) source: Option<Arc<AclSource>>,
 }
 
 /// Returns the lookup key for a secret ID. The key is a hash, so the lookup time does not reveal how much of
@@ -29,6 +34,14 @@ pub(crate) fn secret_key(secret: &str) -> Key {
 }
 
 impl AclTables {
+    /// Returns the stored tokens that have the accessor ID or the secret of `token`.
+    pub(crate) fn tokens_like(&self, token: &AclTokenRow) -> impl Iterator<Item = &Arc<AclTokenRow>> {
+        let by_secret = self
+            .tokens
+            .get_by_index(TOKENS_BY_SECRET, &secret_key(&token.secret));
+        self.tokens.get(&token.accessor).into_iter().chain(by_secret)
+    }
+
     pub(crate) fn tokens_by_method<'a>(
         &'a self,
         method: &str,
@@ -146,5 +159,33 @@ impl State {
     /// Returns the index of the last ACL bootstrap, or 0 if ACLs have never been bootstrapped.
     pub fn acl_bootstrap_index(&self) -> u64 {
         self.acl_bootstrap_index
+    }
+
+    /// Returns whether ACLs have been neither bootstrapped nor copied, and there is no token besides the anonymous one.
+    pub fn has_no_acl_data(&self) -> bool {
+        self.acl_bootstrap_index == 0 && self.acl.tokens.len() <= 1
+    }
+
+    /// Returns the cluster from which the policies, roles and global tokens were last copied.
+    pub fn acl_source(&self) -> Option<&AclSource> {
+        self.acl.source.as_deref()
+    }
+
+    /// Returns whether `delete` would remove a policy, a role or a global token.
+    pub fn deletes_global_acl(&self, delete: &AclDelete) -> bool {
+        match &delete.row {
+            Some(acl_delete::Row::Token(id)) => self.acl_token(id).is_some_and(|token| !token.local),
+            Some(acl_delete::Row::Policy(id)) => self.acl_policy(id).is_some(),
+            Some(acl_delete::Row::Role(id)) => self.acl_role(id).is_some(),
+            Some(acl_delete::Row::AuthMethod(name)) => {
+                !delete.keeps_acl_copies && self.acl.tokens_by_method(name).any(|token| !token.local)
+            }
+            Some(acl_delete::Row::BindingRule(_)) | None => false,
+        }
+    }
+
+    /// Returns whether batches of an incomplete copy are stored.
+    pub fn has_staged_acl_changes(&self) -> bool {
+        !self.acl.staged.is_empty()
     }
 }

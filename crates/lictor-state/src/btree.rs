@@ -19,6 +19,7 @@
 //! maximum and the size before it returns. The tests check order, depth, separators, maxima, sizes and counts
 //! after random operations, and that clones never change.
 
+mod diff;
 mod iter;
 mod leaf;
 mod node;

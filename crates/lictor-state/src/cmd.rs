@@ -1,6 +1,7 @@
 //! Applies commands to the state. Each submodule adds the methods for one group of commands to [`Apply`].
 
 mod acl;
+mod acl_replication;
 mod catalog;
 mod cleanup;
 mod clock;
@@ -163,6 +164,9 @@ impl<'a> Apply<'a> {
             Command::AclSet(set) => self.acl_set(set),
             Command::AclDelete(delete) => Ok(self.acl_delete(delete)),
             Command::AclBootstrap(bootstrap) => self.acl_bootstrap(bootstrap),
+            Command::AclReplicate(batch) => {
+                self.atomically(|apply| apply.acl_replicate(batch)).map(|()| true)
+            }
             Command::Adopt(adopt) => self.atomically(|apply| apply.adopt(adopt)).map(|()| true),
             Command::FairLockAcquire(acquire) => {
                 return self.run_queue_command(|apply| apply.fair_lock_acquire(acquire));

@@ -67,6 +67,11 @@ impl<T: Keyed> IndexedTable<T> {
         self.rows.size_bytes() + indexes.sum::<u64>()
     }
 
+    /// Returns the rows by primary key, without the secondary indexes.
+    pub(crate) fn rows(&self) -> &Tree<KeyedRow<T>> {
+        &self.rows
+    }
+
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Arc<T>> {
         self.rows.get(key).map(|entry| &entry.row)
     }

@@ -35,6 +35,7 @@
 //! only advances the applied index.
 
 mod acl;
+mod acl_copy;
 mod btree;
 mod catalog_selection;
 mod cluster_clock;
@@ -65,6 +66,7 @@ mod state_hash;
 mod value;
 mod value_repair;
 
+pub use acl_copy::{AclCopy, AclDiff, AclLosses};
 pub use btree::prefix_end;
 pub use catalog_selection::RowCounts;
 pub use cluster_clock::{CLOCK_LEAD_MAX_MS, age_ms};
@@ -199,6 +201,7 @@ impl State {
             session_ttl_min_ms: self.session_ttl_min_ms,
             acl_bootstrap_index: self.acl_bootstrap_index,
             clock_ms: self.clock_ms,
+            acl_source: self.acl_source().cloned(),
             ..MetaRow::default()
         }
     }

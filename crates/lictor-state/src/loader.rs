@@ -91,6 +91,7 @@ impl Loader {
             ..State::default()
         };
         state.indexes = meta.indexes.unwrap_or_default();
+        state.acl.source = meta.acl_source.clone().map(Into::into);
         Self {
             state,
             ..Self::default()

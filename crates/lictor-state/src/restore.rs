@@ -85,7 +85,35 @@ impl State {
             holders.add(entry);
         }
         state.fair_locks.entries = holders;
+        // The snapshot may come from another cluster, so its ACL objects are not known to be copies.
+        (state.acl.staged, state.acl.source) = (IndexedTable::default(), None);
         state
+    }
+
+    /// Gives a state from [`Self::restored`] the policies, roles and global tokens of `before`, if those are copies from a
+    /// primary datacenter. The snapshot's own would revive revoked tokens for as long as the primary is unreachable.
+    ///
+    /// A local token is dropped if a global one has its accessor ID or secret.
+    #[must_use]
+    pub fn with_acl_copies_of(mut self, before: &Self) -> Self {
+        if before.acl.source.is_none() {
+            return self;
+        }
+        let restored = std::mem::replace(&mut self.acl.tokens, before.acl.tokens.clone());
+        for token in before.acl_tokens().filter(|token| token.local) {
+            self.acl.tokens.remove(&token.accessor);
+        }
+        for token in restored.iter().filter(|token| token.local) {
+            if self.acl.tokens_like(token).next().is_none() {
+                self.acl.tokens.add(token);
+            }
+        }
+        self.acl.policies = before.acl.policies.clone();
+        self.acl.roles = before.acl.roles.clone();
+        self.acl.source.clone_from(&before.acl.source);
+        self.acl_bootstrap_index = before.acl_bootstrap_index;
+        (self.indexes.acl_tokens, self.indexes.acl_policies) = (self.restored_at, self.restored_at);
+        self
     }
 
     /// Marks this state as having replaced the previous state at the given log entry. See

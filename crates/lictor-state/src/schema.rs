@@ -8,9 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use lictor_proto::SessionId;
 use lictor_proto::v1::{
-    AclAuthMethodRow, AclBindingRuleRow, AclPolicyRow, AclRoleRow, AclTokenRow, CheckRow, FairLockEntryRow,
-    InvalidatedSessionRow, KvRetentionRow, KvTtlRow, LockDelayRow, LockWaiterRow, NodeRow, PreparedQueryRow,
-    ServiceRow, SessionRow,
+    AclAuthMethodRow, AclBindingRuleRow, AclPolicyRow, AclRoleRow, AclStagedRow, AclTokenRow, CheckRow,
+    FairLockEntryRow, InvalidatedSessionRow, KvRetentionRow, KvTtlRow, LockDelayRow, LockWaiterRow, NodeRow,
+    PreparedQueryRow, ServiceRow, SessionRow,
 };
 
 use crate::composite_key::{Key, fold_name, queue_entry_key};
@@ -183,6 +183,9 @@ tables! {
     AclAuthMethod(Arc<AclAuthMethodRow>): 83, "acl_auth_method", acl.methods;
     /// ACL binding rules, keyed by ID.
     AclBindingRule(Arc<AclBindingRuleRow>): 84, "acl_binding_rule", acl.bindings;
+    /// The batches of an incomplete copy of the primary datacenter's ACLs, keyed by number. On disk they use RocksDB's default
+    /// column family, because release 0.1.0 refuses a checkpoint with a further one, even if that is empty.
+    AclStaged(Arc<AclStagedRow>): 85, "default", acl.staged;
     /// Invalidated sessions that still have locks to release, keyed by ID.
     InvalidatedSession(Arc<InvalidatedSessionRow>): 90, "invalidated_session", kv.invalidated_sessions;
     /// Retention rules, keyed by prefix.
@@ -535,4 +538,14 @@ impl Keyed for AclBindingRuleRow {
             Key::name(&self.auth_method).and_bytes(&self.id),
         );
     }
+}
+
+impl Keyed for AclStagedRow {
+    type Indexes = NoIndexes<Self>;
+
+    fn key(&self) -> Key {
+        Key::index(self.batch.into())
+    }
+
+    fn index_keys(&self, _: &mut dyn FnMut(usize, Key)) {}
 }

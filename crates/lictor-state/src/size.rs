@@ -108,6 +108,7 @@ impl State {
             acl.roles.size_bytes(),
             acl.methods.size_bytes(),
             acl.bindings.size_bytes(),
+            acl.staged.size_bytes(),
         ];
         tables.into_iter().sum()
     }
@@ -164,7 +165,7 @@ impl State {
                 .sum(),
             // These commands are malformed, remove rows, or maintain existing ones. ACL bootstrap adds one
             // token, which an operator may need in order to delete data. So may a lower `MaxBytes` in a retention
-            // rule.
+            // rule. A copy of the primary datacenter's ACLs may revoke tokens.
             Command::KvSetTtl(_)
             | Command::KvLockEnqueue(_)
             | Command::KvDelete(_)
@@ -189,6 +190,7 @@ impl State {
             | Command::EvictQueueEntries(_)
             | Command::ReapFairLocks(_)
             | Command::AclDelete(_)
+            | Command::AclReplicate(_)
             | Command::AclBootstrap(_) => Growth::default(),
         }
     }

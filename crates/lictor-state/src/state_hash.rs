@@ -46,6 +46,9 @@ impl State {
         if self.clock_ms > 0 {
             hash.update(self.clock_ms.to_le_bytes());
         }
+        if let Some(source) = self.acl_source() {
+            hash.update(source.encode_to_vec());
+        }
         Some(hash.finalize())
     }
 }

@@ -12,7 +12,10 @@ use crate::TIMEOUT;
 struct Initialized {
     server: Server,
     ca_file: String,
+    /// The management token, which only the first datacenter has.
     token: String,
+    /// The commands that `init` asks the user to run against the first datacenter.
+    steps: Vec<String>,
 }
 
 impl Initialized {
@@ -23,7 +26,9 @@ impl Initialized {
         let printed = String::from_utf8_lossy(&output.stdout);
         let mut lines = printed.lines();
         let token = lines.find_map(|line| line.trim().strip_prefix("export CONSUL_HTTP_TOKEN="));
-        let token = token.with_context(|| format!("no token was printed: {output:?}"))?;
+        ensure!(output.status.success(), "{output:?}");
+        let steps = printed.lines().map(str::trim);
+        let steps = steps.filter(|line| line.starts_with("lictor acl ") && line.contains(" create "));
         let node = NodeConfig::standalone()?;
         let ports = format!(
             "ports {{ https = {} server = {} serf_lan = {} serf_wan = {} dns = -1 }}",
@@ -38,7 +43,8 @@ impl Initialized {
         Ok(Self {
             server,
             ca_file: format!("{out}/ca.pem"),
-            token: token.to_owned(),
+            token: token.unwrap_or_default().to_owned(),
+            steps: steps.map(str::to_owned).collect(),
         })
     }
 
@@ -63,6 +69,14 @@ fn datacenters_from_init_federate_with_tls_and_grant_a_remote_lock() -> Result<(
     let east = Initialized::start(dir.path(), "east", &[])?;
     let first = format!("-federate-with={}", dir.path().join("east").display());
     let west = Initialized::start(dir.path(), "west", &[&first])?;
+    wait_until("the first datacenter", TIMEOUT, || {
+        east.run(&east.token, &["acl", "token", "list"]).map(Some)
+    })?;
+    ensure!(west.run(&east.token, &["kv", "put", "a"]).is_err() && west.steps.len() == 2);
+    for step in &west.steps {
+        let step = step.replace("'acl = \"write\"'", "acl=\"write\"");
+        east.run(&east.token, &step.split(' ').skip(1).collect::<Vec<_>>())?;
+    }
 
     for (origin, destination, flag) in [
         (&east, &west, "-datacenter=west"),
@@ -71,27 +85,18 @@ fn datacenters_from_init_federate_with_tls_and_grant_a_remote_lock() -> Result<(
         wait_until("a write in the other datacenter", TIMEOUT, || {
             origin
                 .run(
-                    &destination.token,
+                    &east.token,
                     &["kv", "put", flag, "from", flag.trim_start_matches('-')],
                 )
                 .map(Some)
         })
         .with_context(|| origin.server.log_tail())?;
         let job = ["lock", flag, "job", "echo $LICTOR_FENCING_TOKEN"];
-        let fencing_token: u64 = origin.run(&destination.token, &job)?.trim().parse()?;
+        let fencing_token: u64 = origin.run(&east.token, &job)?.trim().parse()?;
 
         ensure!(fencing_token > 0);
-        ensure!(
-            destination
-                .run(&destination.token, &["kv", "get", "from"])?
-                .trim()
-                == &flag[1..]
-        );
-        ensure!(
-            origin.run(&origin.token, &["kv", "get", flag, "from"]).is_err(),
-            "tokens are not shared"
-        );
-        let report = origin.run(&origin.token, &["doctor"])?;
+        ensure!(destination.run(&east.token, &["kv", "get", "from"])?.trim() == &flag[1..]);
+        let report = origin.run(&east.token, &["doctor"])?;
         ensure!(report.contains("are reachable and have a leader"), "{report}");
     }
     Ok(())

@@ -3,10 +3,11 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Server, ServerOptions};
+use lictor_tests::{Server, ServerOptions, wait_until, wan_address};
 use serde_json::json;
 
 use super::user::{User, word_after};
+use crate::acl::TIMEOUT;
 use crate::auth_methods::stub_identity_provider::{JwtSigner, now};
 
 const SECRET: &str = "c0ffee00-1111-4222-8333-555555555555";
@@ -23,7 +24,43 @@ pub(super) fn scenario(user: &mut User) -> Result<()> {
     user.export("CONSUL_HTTP_TOKEN", SECRET);
     policies_roles_and_tokens(user)?;
     templated_policies(user)?;
-    logins(user)
+    logins(user)?;
+    replication(user, &server)
+}
+
+/// Makes a datacenter with a token of its own a secondary of `primary`.
+fn replication(user: &mut User, primary: &Server) -> Result<()> {
+    const OWN: &str = "c0ffee00-1111-4222-8333-666666666666";
+    user.run("acl replication status", "is not a secondary")?;
+    let mut secondary = Server::start_with(ServerOptions {
+        hcl: format!(
+            r#"datacenter = "dc2" acl {{ enabled = true tokens {{ initial_management = "{OWN}" }} }}"#
+        ),
+        token: OWN.to_owned(),
+        ..ServerOptions::default()
+    })?;
+    secondary.kill()?;
+    secondary.relaunch_with_hcl(&format!(
+        r#"primary_datacenter = "dc1" retry_join_wan = ["{}"]
+           acl {{ enable_token_replication = true tokens {{ replication = "{SECRET}" }} }}"#,
+        wan_address(primary.node_config())
+    ))?;
+    let cluster = wait_until("replication to ask for a confirmation", TIMEOUT, || {
+        let status = secondary.get("/v1/acl/replication?explain")?.json()?;
+        Ok(status["UnconfirmedCluster"]
+            .as_str()
+            .filter(|id| !id.is_empty())
+            .map(str::to_owned))
+    })?;
+    user.connect_to(&secondary);
+    let confirm = format!("acl replication confirm {cluster}");
+    user.fail("acl replication status", &confirm)?;
+    user.fail(&confirm, "ACL not found")?;
+    user.run(
+        &format!("acl replication confirm -token={OWN} {cluster}"),
+        "Confirmed",
+    )?;
+    user.run("acl replication status", "Primary:       dc1").map(drop)
 }
 
 fn policies_roles_and_tokens(user: &mut User) -> Result<()> {

@@ -501,6 +501,16 @@ impl Server {
         self.relaunch()
     }
 
+    /// Restarts a stopped server with HCL configuration that overrides its earlier one, without waiting for it.
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::relaunch`].
+    pub fn relaunch_with_hcl(&mut self, hcl: &str) -> Result<()> {
+        self.options.args.extend(["-hcl".to_owned(), hcl.to_owned()]);
+        self.relaunch_with_config(self.node_config.clone())
+    }
+
     /// Disables cleanup of the temporary directory with the log and data, and returns its path.
     pub fn keep_files(&mut self) -> &Path {
         self.temp.disable_cleanup(true);

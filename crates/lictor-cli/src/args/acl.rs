@@ -29,6 +29,9 @@ pub(crate) enum AclCommand {
     /// Manage ACL policies, which are named sets of rules.
     #[command(subcommand)]
     Policy(PolicyCommand),
+    /// Inspect and resume the replication of ACLs from the primary datacenter.
+    #[command(subcommand)]
+    Replication(ReplicationCommand),
     /// Manage ACL roles, which are named sets of policies and identities.
     #[command(subcommand)]
     Role(RoleCommand),
@@ -40,6 +43,32 @@ pub(crate) enum AclCommand {
     /// Manage ACL tokens, which authenticate requests and determine their permissions.
     #[command(subcommand)]
     Token(TokenCommand),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ReplicationCommand {
+    /// Let the primary datacenter's cluster replace this datacenter's policies, roles and global tokens.
+    Confirm(ReplicationConfirmArgs),
+    /// Show the lag of ACL replication and its last error. Needs no token. Exits with 1 while replication fails.
+    Status(ReplicationStatusArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ReplicationConfirmArgs {
+    /// ID of the primary datacenter's cluster, as `lictor acl replication status` shows it.
+    #[arg(value_name = "CLUSTER")]
+    pub(crate) cluster: uuid::Uuid,
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ReplicationStatusArgs {
+    /// Output format for the status.
+    #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
+    pub(crate) format: OutputFormat,
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
 }
 
 #[derive(Debug, Args)]

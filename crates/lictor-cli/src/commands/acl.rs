@@ -8,6 +8,7 @@ mod explain;
 mod output;
 mod policy;
 mod policy_and_role_flags;
+pub(super) mod replication;
 mod role;
 mod templated_policy;
 mod templated_policy_flags;
@@ -47,6 +48,7 @@ pub(crate) async fn run(command: AclCommand, ui: &mut Ui<'_>) -> CommandResult {
         AclCommand::Bootstrap(args) => bootstrap(&args, ui).await,
         AclCommand::Explain(args) => explain::run(*args, ui).await,
         AclCommand::Policy(command) => policy::run(command, ui).await,
+        AclCommand::Replication(command) => replication::run(command, ui).await,
         AclCommand::Role(command) => role::run(command, ui).await,
         AclCommand::SetAgentToken(args) => set_agent_token(&args, ui).await,
         AclCommand::TemplatedPolicy(command) => templated_policy::run(command, ui).await,

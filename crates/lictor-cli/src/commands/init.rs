@@ -7,7 +7,8 @@
 //! cluster/server-1/          /etc/lictor of the first server: lictor.hcl, its certificate, a systemd drop-in
 //! ```
 //!
-//! With `-federate-with`, the CA and the cluster key come from such a directory, and the new one has no `authority`.
+//! With `-federate-with`, the CA and the cluster key come from such a directory, and the new one has no `authority`. It has
+//! the file `replication-token` instead, because the new datacenter copies its ACLs from the first one's primary.
 
 mod first_datacenter;
 
@@ -33,6 +34,7 @@ const HTTPS_PORT: u16 = 8501;
 /// The CA's files have the names that `tls cert create` expects by default, so that it can issue more certificates.
 const CA_CERTIFICATE_FILE: &str = "authority/consul-agent-ca.pem";
 const CA_KEY_FILE: &str = "authority/consul-agent-ca-key.pem";
+const REPLICATION_TOKEN_FILE: &str = "replication-token";
 /// The default of the setting `domain`.
 const DEFAULT_DOMAIN: &str = "consul";
 /// Validity period of the generated CA certificate.
@@ -59,6 +61,7 @@ struct ClusterPlan<'a> {
     args: &'a InitArgs,
     ca: CertKeyPair,
     key: String,
+    /// The secret of the management token, or with `first`, of the replication token.
     token: String,
     /// The datacenter to federate with.
     first: Option<FirstDatacenter>,
@@ -82,8 +85,11 @@ pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> CommandResult {
         Some(first) => (first.ca.clone(), first.key.clone()),
         None => (certs::create_ca(&ca).map_err(cert_error)?, keygen::new_key()?),
     };
+    let token = Uuid::new_v4().to_string();
     let mut files: Vec<PlannedFile> = vec![("ca.pem".into(), ca.certificate.clone(), 0o644)];
-    if first.is_none() {
+    if first.is_some() {
+        files.push((REPLICATION_TOKEN_FILE.into(), format!("{token}\n"), 0o600));
+    } else {
         files.push((CA_CERTIFICATE_FILE.into(), ca.certificate.clone(), 0o644));
         files.push((CA_KEY_FILE.into(), ca.key.clone(), 0o600));
     }
@@ -91,7 +97,7 @@ pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> CommandResult {
         args,
         ca,
         key,
-        token: Uuid::new_v4().to_string(),
+        token,
         first,
     };
     for (number, address) in (1..).zip(&args.bind) {
@@ -210,7 +216,7 @@ acl {{
   enabled        = true
   default_policy = "deny"
   tokens {{
-    initial_management = {token}
+    {token_kind} = {token}
   }}
 }}
 
@@ -236,6 +242,10 @@ encrypt = {cluster_key}
             count = servers.len(),
             address = quoted(&address.to_string()),
             servers = servers.join(", "),
+            token_kind = self
+                .first
+                .as_ref()
+                .map_or("initial_management", |_| "replication"),
             token = quoted(&self.token),
             ca = file("ca.pem"),
             certificate = file("server.pem"),
@@ -265,7 +275,7 @@ fn print_next_steps(cluster: &ClusterPlan<'_>, ui: &mut Ui<'_>) -> std::io::Resu
         ))?,
         Some(FirstDatacenter { name, .. }) => ui.line(format_args!(
             "Created {out}/, with the CA and the cluster key of datacenter {name}, whose servers need no change.\n\
-             Open TCP port 8302 between the servers of all datacenters. Each datacenter has its own ACL tokens.\n"
+             Open TCP port 8302 between the servers of all datacenters.\n"
         ))?,
     }
     let servers = (1..).zip(&args.bind);
@@ -295,6 +305,18 @@ fn print_next_steps(cluster: &ClusterPlan<'_>, ui: &mut Ui<'_>) -> std::io::Resu
     let first = args.bind.first().copied().map(host).unwrap_or_default();
     let ca = std::path::absolute(args.out.join("ca.pem"))?;
     let ca = ca.display();
+    if let Some(FirstDatacenter { primary, .. }) = &cluster.first {
+        let dc = args.dc.to_ascii_lowercase();
+        return ui.line(format_args!(
+            "\n2. Create the token with which {dc} copies the ACLs of datacenter {primary}. Until then, {dc} denies all requests.\n   \
+             Run these commands against {primary}, with its management token:\n\n   \
+             lictor acl policy create -name=replication-{dc} -rules='acl = \"write\"'\n   \
+             lictor acl token create -description=replication-{dc} -policy-name=replication-{dc} -secret=@{out}/{REPLICATION_TOKEN_FILE}\n\n\
+             3. Connect to the new cluster. The tokens of {primary} work there within a few seconds:\n\n   \
+             export CONSUL_HTTP_ADDR=https://{first}:{HTTPS_PORT}\n   export CONSUL_CACERT={ca}\n   \
+             lictor acl replication status\n   lictor doctor"
+        ));
+    }
     ui.line(format_args!(
         "\n2. Connect to the cluster once all servers are running. This management token has full access:\n\n   \
          export CONSUL_HTTP_ADDR=https://{first}:{HTTPS_PORT}\n   export CONSUL_CACERT={ca}\n   \

@@ -18,6 +18,7 @@ impl Leader {
         let mut tasks = AclTasks::default();
         tasks.enable(AclConfig {
             initial_management: initial_management.to_owned(),
+            is_secondary: false,
         });
         tasks.restart();
         Self {
@@ -102,7 +103,10 @@ fn deleted_initial_token_is_recreated_only_in_a_later_term() {
     let mut leader = Leader::new(SECRET);
     leader.advance(0);
     let row = Some(acl_delete::Row::Token(vec![7; 16].into()));
-    leader.apply(&Command::AclDelete(AclDelete { row }));
+    leader.apply(&Command::AclDelete(AclDelete {
+        row,
+        keeps_acl_copies: false,
+    }));
 
     assert_eq!(leader.advance(1000), 0);
     leader.tasks.restart();
@@ -148,4 +152,27 @@ fn only_expired_tokens_are_reaped() {
 #[test]
 fn debug_output_omits_the_secret() {
     assert!(!format!("{:?}", Leader::new(SECRET).tasks).contains(SECRET));
+}
+
+#[test]
+fn secondary_creates_nothing_and_reaps_only_local_tokens() {
+    let mut leader = Leader::new(SECRET);
+    leader.tasks.enable(AclConfig {
+        initial_management: SECRET.to_owned(),
+        is_secondary: true,
+    });
+    for (number, local) in [(1, false), (2, true)] {
+        leader.create(acl_set::Row::Token(AclTokenRow {
+            accessor: vec![number; 16].into(),
+            secret: number.to_string(),
+            expires_ns: u64::from(number) * 1_500_000_000,
+            local,
+            ..AclTokenRow::default()
+        }));
+    }
+
+    assert_eq!([0, 2000, 2000].map(|ms| leader.advance(ms)), [0, 0, 1]);
+
+    let secrets: Vec<_> = leader.state.acl_tokens().map(|token| &*token.secret).collect();
+    assert_eq!((secrets, leader.state.acl_policies().count()), (vec!["1"], 0));
 }

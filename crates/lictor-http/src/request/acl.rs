@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use lictor_acl::{Access as Level, Resource as Kind};
 use lictor_auth::{AclSettings, ResolvedToken, Secret, TokenError, TokenPermissions, TokenResolver};
-use lictor_node::{AgentDenied, Consistency, Node};
+use lictor_node::{AclReplicationHooks, AgentDenied, Consistency, Node};
 use lictor_proto::builtin_acl::ANONYMOUS_SECRET;
 use lictor_proto::v1::AclTokenRow;
 use lictor_proto::{Command, SessionId, go_compat};
@@ -92,7 +92,7 @@ pub(crate) struct Acl(Option<Arc<TokenResolver>>);
 
 impl Acl {
     /// Creates the ACL subsystem, which is disabled if `settings` is `None`. Also installs the hooks that
-    /// authorize session renewals and registrations from client agents.
+    /// authorize session renewals, registrations from client agents, and ACL replication.
     pub(crate) fn new(
         node: &Node,
         agent_tokens: &Arc<lictor_agent::Tokens>,
@@ -142,6 +142,9 @@ impl Acl {
             checked.map_err(ApiError::into_text)
         }));
         node.set_node_authorizer(node_authorizer(resolver.as_ref()));
+        if let Some(resolver) = &resolver {
+            node.start_acl_replication(replication_hooks(resolver, agent_tokens));
+        }
         Self(resolver)
     }
 
@@ -637,4 +640,20 @@ fn node_authorizer(resolver: Option<&Arc<TokenResolver>>) -> lictor_node::NodeAu
             .authorize(Resource::Node(node), Access::Write)
             .map_err(ApiError::into_text)
     })
+}
+
+fn replication_hooks(
+    resolver: &Arc<TokenResolver>,
+    agent_tokens: &Arc<lictor_agent::Tokens>,
+) -> AclReplicationHooks {
+    let (resolver, agent_tokens) = (Arc::downgrade(resolver), Arc::clone(agent_tokens));
+    AclReplicationHooks {
+        token: Box::new(move || agent_tokens.get(lictor_agent::TokenKind::Replication)),
+        authorize: Box::new(move |secret| {
+            let resolver = resolver.upgrade().ok_or("server is shutting down")?;
+            let authz = AuthzState::new(&resolver, secret.to_owned().into(), Access::Write);
+            (authz.check_permission(&Permission::new(Resource::Acl, Access::Write)))
+                .map_err(ApiError::into_text)
+        }),
+    }
 }

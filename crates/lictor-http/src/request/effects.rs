@@ -18,9 +18,10 @@ use lictor_node::{
     NewMember, Node, NodeReader, Precondition, ProposeError, RestoreError, SnapshotUpload, UpstreamError,
     WanMember,
 };
-use lictor_proto::v1::{NodeRow, SessionRow};
+use lictor_proto::v1::{AclReplicationStatus, NodeRow, SessionRow};
 use lictor_proto::{Command, RaftId, SessionId};
 use lictor_state::Outcome;
+use uuid::Uuid;
 
 use crate::request::acl::{Permit, RequestAuthorizer};
 use crate::response::error::ApiError;
@@ -85,6 +86,7 @@ impl GuardedNode {
     require_permit! {
         async fn add_member(new_member: &NewMember) -> Result<(), AddMemberError>;
         async fn change_cluster_keys(change: KeyringChange) -> Vec<KeyringResponse>;
+        async fn confirm_acl_primary(cluster: Uuid) -> Result<AclReplicationStatus, ProposeError>;
         async fn join_at(contact: &str) -> Result<(), UpstreamError>;
         async fn join_server(contact: &str) -> Result<(), JoinError>;
         async fn join_wan(contact: &str) -> Result<(), JoinError>;

@@ -18,7 +18,8 @@ use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
 use crate::request::acl::{Access, Permit, Resource};
-use crate::request::context::RequestContext;
+use crate::request::context::{RequestContext, Verb};
+use crate::request::primary_datacenter;
 use crate::request::read_options::ReadOptions;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -30,16 +31,18 @@ mod binding_rules;
 mod explain_permission;
 mod login;
 mod policies;
+mod replication;
 mod roles;
 mod templated_policies;
 mod tokens;
 
 pub(crate) use auth_methods::{auth_method, create_auth_method, list_auth_methods};
-pub(crate) use batch_authorize::{authorize, replication};
+pub(crate) use batch_authorize::authorize;
 pub(crate) use binding_rules::{binding_rule, create_binding_rule, list_binding_rules};
 pub(crate) use explain_permission::explain;
 pub(crate) use login::{login, logout, oidc_auth_url, oidc_callback};
 pub(crate) use policies::{create_policy, policies, policy, policy_by_name};
+pub(crate) use replication::{confirm_primary, replication};
 pub(crate) use roles::{create_role, role, role_by_name, roles};
 pub(crate) use templated_policies::{preview, template, templates};
 pub(crate) use tokens::{bootstrap, create_token, token, token_self, tokens};
@@ -62,8 +65,11 @@ fn check_enabled(ctx: &RequestContext) -> Result<(), ApiError> {
 
 /// Reads the request body as a JSON object. `kind` names the object type in error messages.
 async fn body(ctx: &mut RequestContext, kind: &str) -> Result<Object, ApiError> {
-    let body = ctx.body(BODY_MAX_BYTES).await?;
-    let value = go_json::parse(&body).map_err(|cause| decode_error(kind, &cause))?;
+    parse_body(&ctx.body(BODY_MAX_BYTES).await?, kind)
+}
+
+fn parse_body(body: &[u8], kind: &str) -> Result<Object, ApiError> {
+    let value = go_json::parse(body).map_err(|cause| decode_error(kind, &cause))?;
     // Without this check, a policy that was meant for one namespace would apply to the whole cluster.
     for (name, value) in value.as_object().into_iter().flatten() {
         let feature = ["Namespace", "Partition"]
@@ -79,6 +85,15 @@ async fn body(ctx: &mut RequestContext, kind: &str) -> Result<Object, ApiError> 
 
 fn decode_error(kind: &str, cause: &dyn std::fmt::Display) -> ApiError {
     ApiError::bad_request(format!("{kind} decoding failed: {cause}"))
+}
+
+/// In a secondary datacenter, passes a write of a policy or a role to the primary, and returns the response.
+async fn write_in_primary(ctx: &mut RequestContext) -> Result<Option<Reply>, ApiError> {
+    let Some(primary) = ctx.api.node.acl_primary().filter(|_| ctx.verb != Verb::Get) else {
+        return Ok(None);
+    };
+    let (primary, body) = (primary.to_owned(), ctx.body(BODY_MAX_BYTES).await?);
+    primary_datacenter::write(ctx, &primary, body).await.map(Some)
 }
 
 fn authorize_write(ctx: &RequestContext) -> Result<Permit, ApiError> {
@@ -102,7 +117,15 @@ async fn set(ctx: &RequestContext, permit: &Permit, row: acl_set::Row, is_new: b
 
 /// Deletes an ACL object. Returns whether it existed.
 async fn delete(ctx: &RequestContext, permit: &Permit, row: acl_delete::Row) -> Result<bool, ApiError> {
-    propose(ctx, permit, Command::AclDelete(AclDelete { row: Some(row) })).await
+    propose(
+        ctx,
+        permit,
+        Command::AclDelete(AclDelete {
+            row: Some(row),
+            keeps_acl_copies: false,
+        }),
+    )
+    .await
 }
 
 async fn propose(ctx: &RequestContext, permit: &Permit, command: Command) -> Result<bool, ApiError> {

@@ -171,6 +171,7 @@ const LISTED: &[Route] = &[
     route("/v1/acl/bootstrap", &[Put], ACL, to!(acl::bootstrap)).once(),
     route("/v1/acl/explain", &[Get], ACL, to!(acl::explain)),
     route("/v1/acl/replication", &[Get], ONE_SERVER, to!(acl::replication)),
+    route("/v1/acl/replication/confirm/", &[Put], ACL, to!(acl::confirm_primary)),
     route("/v1/acl/policies", &[Get], ACL, to!(acl::policies)),
     route("/v1/acl/policy", &[Put], ACL, to!(acl::create_policy)).once(),
     route("/v1/acl/policy/", &[Get, Put, Delete], ACL, to!(acl::policy)).once(),

@@ -243,6 +243,7 @@ impl AgentService {
         let policies = policies.filter_map(|id| view.acl_policy(id)).cloned().collect();
         let reply = ResolveTokenReply {
             acl_enabled: self.registry.authorizer.get().is_some(),
+            uncopied_primary: self.replica.uncopied_primary(view).unwrap_or_default().to_owned(),
             token,
             ..ResolveTokenReply::default()
         };

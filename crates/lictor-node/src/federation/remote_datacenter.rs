@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use lictor_core::{ChosenServer, DatacenterLink, LinkStatus};
-use lictor_peer::{NotSentReason, Peers, RawStream};
+use lictor_peer::{BulkStream, NotSentReason, Peers, RawStream, RemotePeer};
 use lictor_proto::v1::{DnsLookup, DnsLookupReply};
 use lictor_proto::{LogIndex, RaftId};
 use parking_lot::RwLock;
@@ -191,13 +191,22 @@ impl RemoteDatacenter {
 
     /// Opens a stream to the HTTP API of the chosen server, and returns it with that server.
     pub(crate) async fn open_stream(&self) -> Result<(ChosenServer, RawStream), NotSentReason> {
+        let (server, _, stream) = self.open_bulk_stream(rpc_kind::WAN_TUNNEL).await?;
+        Ok((server, stream.into_raw()))
+    }
+
+    /// Opens a stream of this kind to the chosen server, and returns it with that server and its handshake.
+    pub(crate) async fn open_bulk_stream(
+        &self,
+        kind: u16,
+    ) -> Result<(ChosenServer, RemotePeer, BulkStream), NotSentReason> {
         let server = self
             .wait_for_server(false)
             .await
             .map_err(NotSentReason::Unreachable)?;
         let peers = self.peers().ok_or(NotSentReason::UnknownPeer)?;
         let opened = tokio::select! {
-            opened = peers.open_wan_stream(&server.address, rpc_kind::WAN_TUNNEL) => opened,
+            opened = peers.open_wan_stream(&server.address, kind) => opened,
             () = self.changed(server.raft_id) => return Err(NotSentReason::Timeout),
         };
         let (remote, stream) = opened.inspect_err(|_| self.report_failure(server.raft_id))?;
@@ -208,7 +217,7 @@ impl RemoteDatacenter {
                 server.address
             )));
         }
-        Ok((server, stream.into_raw()))
+        Ok((server, remote, stream))
     }
 
     pub(crate) fn report_failure(&self, server: RaftId) {
@@ -253,7 +262,7 @@ impl RemoteDatacenter {
         }
     }
 
-    fn is_served_by(&self, remote: &lictor_peer::RemotePeer) -> bool {
+    fn is_served_by(&self, remote: &RemotePeer) -> bool {
         remote.identity.datacenter == *self.name && remote.cluster.map(|cluster| cluster.0) == self.cluster()
     }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lictor_core::{ClusterMembership, Event, LeadershipEpoch, WriteSet};
-use lictor_proto::v1::Entry;
+use lictor_proto::v1::{Entry, Restore};
 use lictor_proto::{Command, DecodeError, LogIndex, RaftId, Term, WriteId};
 use lictor_raft::{CommittedEntry, ConfChangeAck, Input, LogPosition, Membership, ProposalId};
 use lictor_state::{ApplyError, Dirty, Effect, Effects, Outcome, State};
@@ -293,7 +293,7 @@ impl ApplyWorker {
     fn apply_command(&mut self, index: LogIndex, term: Term, entry: Entry) -> Outcome {
         let is_explained = entry.is_explained;
         match Command::from_entry(entry) {
-            Ok(Some(Command::Restore(restore))) => self.restore(index, term, &restore.sha256),
+            Ok(Some(Command::Restore(restore))) => self.restore(index, term, &restore),
             Ok(Some(Command::ComputeStateHash(_))) => {
                 self.state.apply_empty(index, term);
                 if self.replica.has_peers() {
@@ -391,11 +391,11 @@ impl ApplyWorker {
     }
 
     /// Applies a restore entry: replaces the state with a staged snapshot file.
-    fn restore(&mut self, index: LogIndex, term: Term, sha256: &[u8]) -> Outcome {
+    fn restore(&mut self, index: LogIndex, term: Term, restore: &Restore) -> Outcome {
         // Make earlier entries visible and deliver their results first, before the restore replaces the state
         // to which they were applied.
         self.publish();
-        let Ok(digest) = sha256.try_into() else {
+        let Ok(digest) = restore.sha256[..].try_into() else {
             fatal("invalid snapshot checksum in restore entry at Raft index", &index)
         };
         let net = self.transport.net.get().filter(|_| self.replica.has_peers());
@@ -409,7 +409,10 @@ impl ApplyWorker {
             self.is_aborted = true;
             return Outcome::Bool(false);
         };
-        let state = self.state.restored(snapshot, index, term);
+        let mut state = self.state.restored(snapshot, index, term);
+        if restore.keeps_acl_copies {
+            state = state.with_acl_copies_of(&self.state);
+        }
         tracing::info!(index = index.0, keys = state.kv_len(), "restored snapshot");
         self.endings.record(self.state.sessions_ended_by_restore(&state));
         self.install(state, InstallSource::Restore(digest));

@@ -181,8 +181,11 @@ impl Restorer {
         if let Some(holds) = precondition {
             self.proposer.check(holds).await?;
         }
-        let sha256 = staged.digest.to_vec().into();
-        let outcome = self.proposer.propose(Command::Restore(Restore { sha256 })).await;
+        let restore = Restore {
+            sha256: staged.digest.to_vec().into(),
+            keeps_acl_copies: self.replica.has_acl_copies(),
+        };
+        let outcome = self.proposer.propose(Command::Restore(restore)).await;
         match outcome {
             Ok(Outcome::Failed(error)) => Err(io::Error::other(error).into()),
             Ok(_) => Ok(()),

@@ -106,6 +106,11 @@ pub(crate) const WAN_LOOKUP: u16 = 102;
 /// Requests a committed index of another datacenter for a client agent's write. Request: the datacenter's name. Response:
 /// `WritesSinceReply`.
 pub(crate) const WAN_WRITES_SINCE: u16 = 103;
+/// Stream on which a secondary datacenter's leader follows the ACLs of its primary. It sends `AclCopyRequest` messages and receives
+/// `AclCopyReply` messages, each after its length.
+pub(crate) const WAN_ACL_COPY: u16 = 104;
+/// Asks the leader about ACL replication. Request: `AclReplicationRequest`. Result: `AclReplicationStatus`.
+pub(crate) const ACL_REPLICATION: u16 = 105;
 
 /// The way in which a request arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -171,6 +176,8 @@ const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
     (WAN_TUNNEL, Channel::Stream, Callers::ForeignServer),
     (WAN_LOOKUP, Channel::Rpc, Callers::ForeignServer),
     (WAN_WRITES_SINCE, Channel::Rpc, Callers::Member),
+    (WAN_ACL_COPY, Channel::Stream, Callers::ForeignServer),
+    (ACL_REPLICATION, Channel::Rpc, Callers::Server),
 ];
 
 /// Returns whether a peer with this role may send a request of this kind.
@@ -233,11 +240,14 @@ mod tests {
     }
 
     #[test]
-    fn foreign_servers_may_only_greet_forward_and_look_up() {
+    fn foreign_servers_may_only_greet_forward_look_up_and_copy_acls() {
         assert_eq!(
             allowed(Channel::Rpc, Role::ForeignServer),
             [WAN_GREETING, WAN_LOOKUP]
         );
-        assert_eq!(allowed(Channel::Stream, Role::ForeignServer), [WAN_TUNNEL]);
+        assert_eq!(
+            allowed(Channel::Stream, Role::ForeignServer),
+            [WAN_TUNNEL, WAN_ACL_COPY]
+        );
     }
 }

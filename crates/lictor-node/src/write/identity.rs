@@ -222,6 +222,27 @@ impl RequestWrite {
         let _ = REQUEST_WRITE.try_with(|write| write.is_read_only.store(true, Ordering::Relaxed));
     }
 
+    /// Runs `send`, which passes the current request to another cluster under an identity of its own. That cluster cannot
+    /// recognize a further attempt of this request, so there must be none. Returns `None` without running `send` if an earlier
+    /// attempt may have had an effect.
+    pub async fn pass_on<T>(send: impl Future<Output = (T, AttemptEnd)>) -> Option<T> {
+        let Some(write) = Self::take() else {
+            return Some(send.await.0);
+        };
+        {
+            let mut attempts = write.attempts.lock();
+            let is_repeat = std::mem::take(&mut *attempts).is_in_doubt();
+            attempts.start(None);
+            if is_repeat {
+                attempts.finish(AttemptEnd::Lost);
+                return None;
+            }
+        }
+        let (result, end) = send.await;
+        write.attempts.lock().finish(end);
+        Some(result)
+    }
+
     /// Returns the state of the write.
     pub fn status(&self) -> WriteStatus {
         match self.attempts.lock().status() {

@@ -27,6 +27,7 @@
     (80, "acl_set"),
     (81, "acl_delete"),
     (82, "acl_bootstrap"),
+    (83, "acl_replicate"),
     (90, "adopt"),
     (95, "cleanup"),
     (100, "kv_retention_set"),

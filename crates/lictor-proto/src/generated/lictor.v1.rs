@@ -21,7 +21,7 @@ pub struct Entry {
     /// True if the client asked for the command's effect, or for the reason why it failed.
     #[prost(bool, tag = "5")]
     pub is_explained: bool,
-    #[prost(oneof = "entry::Command", tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 50, 51, 70, 60, 61, 40, 41, 42, 43, 44, 45, 46, 80, 81, 82, 90, 95, 100, 101, 102, 103, 104, 105")]
+    #[prost(oneof = "entry::Command", tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 50, 51, 70, 60, 61, 40, 41, 42, 43, 44, 45, 46, 80, 81, 82, 83, 90, 95, 100, 101, 102, 103, 104, 105")]
     pub command: ::core::option::Option<entry::Command>,
 }
 /// Nested message and enum types in `Entry`.
@@ -84,6 +84,8 @@ pub mod entry {
         AclDelete(super::AclDelete),
         #[prost(message, tag = "82")]
         AclBootstrap(::prost::alloc::boxed::Box<super::AclBootstrap>),
+        #[prost(message, tag = "83")]
+        AclReplicate(::prost::alloc::boxed::Box<super::AclReplicate>),
         #[prost(message, tag = "90")]
         Adopt(super::Adopt),
         #[prost(message, tag = "95")]
@@ -165,6 +167,9 @@ pub mod acl_set {
 /// Deletes an ACL object. Succeeds even if the object does not exist.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AclDelete {
+    /// True in a secondary datacenter. An auth method's global tokens then stay, because its namesake in the primary issued them.
+    #[prost(bool, tag = "6")]
+    pub keeps_acl_copies: bool,
     #[prost(oneof = "acl_delete::Row", tags = "1, 2, 3, 4, 5")]
     pub row: ::core::option::Option<acl_delete::Row>,
 }
@@ -193,6 +198,58 @@ pub struct AclBootstrap {
     /// When resetting the ACL system, the index of the previous bootstrap. 0 for the first bootstrap.
     #[prost(uint64, tag = "2")]
     pub reset_index: u64,
+}
+/// One batch of the changes that make a secondary datacenter's policies, roles and global tokens equal to those of its
+/// primary. Each batch but the last is only stored. The last makes all of them visible.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AclReplicate {
+    #[prost(message, optional, tag = "1")]
+    pub changes: ::core::option::Option<AclChanges>,
+    /// The number of earlier batches. The first batch discards any that are stored.
+    #[prost(uint32, tag = "2")]
+    pub batch: u32,
+    /// Present only in the last batch.
+    #[prost(message, optional, tag = "3")]
+    pub source: ::core::option::Option<AclSource>,
+    /// `MetaRow.restored_index` of the state for which the changes were computed. The command fails in any other.
+    #[prost(uint64, tag = "4")]
+    pub restored_index: u64,
+}
+/// New and changed global ACL objects, without their indexes, and the IDs of deleted ones.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AclChanges {
+    #[prost(message, repeated, tag = "1")]
+    pub tokens: ::prost::alloc::vec::Vec<AclTokenRow>,
+    #[prost(message, repeated, tag = "2")]
+    pub policies: ::prost::alloc::vec::Vec<AclPolicyRow>,
+    #[prost(message, repeated, tag = "3")]
+    pub roles: ::prost::alloc::vec::Vec<AclRoleRow>,
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub deleted_tokens: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub deleted_policies: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(bytes = "bytes", repeated, tag = "6")]
+    pub deleted_roles: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// A stored batch of `AclReplicate` that is not visible yet.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AclStagedRow {
+    #[prost(uint32, tag = "1")]
+    pub batch: u32,
+    #[prost(message, optional, tag = "2")]
+    pub changes: ::core::option::Option<AclChanges>,
+}
+/// The cluster from which the global ACL objects were copied.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AclSource {
+    #[prost(string, tag = "1")]
+    pub datacenter: ::prost::alloc::string::String,
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// True if this cluster has written or deleted a global object itself since, for example after a promotion.
+    #[prost(bool, tag = "3")]
+    pub is_modified: bool,
 }
 /// The ACL token and time of a write. Present only if the cluster is configured to record them.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -574,6 +631,9 @@ pub struct Restore {
     /// SHA-256 digest of the snapshot file.
     #[prost(bytes = "bytes", tag = "1")]
     pub sha256: ::prost::bytes::Bytes,
+    /// True in a secondary datacenter, whose copies of the primary's ACL objects then stay as they are.
+    #[prost(bool, tag = "2")]
+    pub keeps_acl_copies: bool,
 }
 /// Creates a prepared query, or replaces the one with the same ID.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1244,6 +1304,9 @@ pub struct MetaRow {
     /// The reading of the cluster clock; 0 before its first tick.
     #[prost(uint64, tag = "81")]
     pub clock_ms: u64,
+    /// Present if the global ACL objects were copied from another datacenter.
+    #[prost(message, optional, tag = "82")]
+    pub acl_source: ::core::option::Option<AclSource>,
 }
 /// The index of the last change to each table, including deletions.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2465,6 +2528,9 @@ pub struct ResolveTokenReply {
     /// True if the token and its policies are too large for this response. The agent fetches them over a stream.
     #[prost(bool, tag = "4")]
     pub token_omitted: bool,
+    /// The name of the primary datacenter, if its ACLs have not been copied yet. The agent must then deny every request.
+    #[prost(string, tag = "5")]
+    pub uncopied_primary: ::prost::alloc::string::String,
 }
 /// The catalog lookup behind a DNS query. A client agent sends it to its upstream server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2681,6 +2747,9 @@ pub struct MemberSettings {
     /// The addresses in a server's `retry_join_wan` that lead to no known datacenter.
     #[prost(message, repeated, tag = "12")]
     pub wan_join_failures: ::prost::alloc::vec::Vec<WanJoinFailure>,
+    /// The datacenter from which a server copies ACLs; empty if it has its own.
+    #[prost(string, tag = "13")]
+    pub acl_primary: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DatacenterContact {
@@ -2892,6 +2961,94 @@ pub struct WritesSinceReply {
     /// A recent committed index of that datacenter; absent if the server knows none.
     #[prost(uint64, optional, tag = "1")]
     pub writes_since: ::core::option::Option<u64>,
+}
+/// A message from a secondary datacenter's leader to a server of the primary. Only the first has a token and digests.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AclCopyRequest {
+    /// The secret of the replication token.
+    #[prost(string, tag = "1")]
+    pub token: ::prost::alloc::string::String,
+    /// The digest of each bucket of the secondary's objects, concatenated.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub digests: ::prost::bytes::Bytes,
+    /// Increases whenever a request in the secondary waits for a current copy.
+    #[prost(uint64, tag = "3")]
+    pub barrier: u64,
+}
+/// A part of a change set, which turns the objects that the secondary has received so far into one state of the primary.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AclCopyReply {
+    /// Present if the server ends the stream.
+    #[prost(message, optional, tag = "1")]
+    pub error: ::core::option::Option<AclReplicationError>,
+    /// The numbers of the buckets that the secondary empties before it applies the changes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub cleared_buckets: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "3")]
+    pub changes: ::core::option::Option<AclChanges>,
+    /// Present in the last part. A change set without changes is a heartbeat.
+    #[prost(message, optional, tag = "4")]
+    pub end: ::core::option::Option<AclCopyEnd>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AclCopyEnd {
+    /// The digest of all objects after the changes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub digest: ::prost::bytes::Bytes,
+    /// The last `AclCopyRequest.barrier` that arrived before the state was read.
+    #[prost(uint64, tag = "2")]
+    pub barrier: u64,
+    /// The primary's indexes of the last change to a policy or role, and to a token.
+    #[prost(uint64, tag = "3")]
+    pub policies_index: u64,
+    #[prost(uint64, tag = "4")]
+    pub tokens_index: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AclReplicationError {
+    #[prost(enumeration = "AclReplicationCause", tag = "1")]
+    pub cause: i32,
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
+}
+/// A request to the leader of a secondary datacenter.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AclReplicationRequest {
+    /// True if the leader delays its reply until it has a copy that is newer than the request.
+    #[prost(bool, tag = "1")]
+    pub awaits_copy: bool,
+    /// The ID of the primary's cluster, if an operator confirms it.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub confirmed_cluster: ::prost::bytes::Bytes,
+}
+/// The state of ACL replication since the election of the secondary's leader.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AclReplicationStatus {
+    /// The error that stops replication now.
+    #[prost(message, optional, tag = "1")]
+    pub error: ::core::option::Option<AclReplicationError>,
+    /// The latest error, even if it has ended, and its Unix time in nanoseconds.
+    #[prost(string, tag = "2")]
+    pub last_error: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub last_error_ns: u64,
+    /// The Unix time in nanoseconds at which the copy was last known to be current; 0 if never.
+    #[prost(uint64, tag = "4")]
+    pub last_success_ns: u64,
+    /// The time since then, or else since the election.
+    #[prost(uint64, tag = "5")]
+    pub lag_ms: u64,
+    /// As in `AclCopyEnd`.
+    #[prost(uint64, tag = "6")]
+    pub policies_index: u64,
+    #[prost(uint64, tag = "7")]
+    pub tokens_index: u64,
+    /// The ID of the cluster that an operator must confirm; empty if there is none.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub unconfirmed_cluster: ::prost::bytes::Bytes,
+    /// With `awaits_copy`, the log index that has the copy. Absent if the copy has not arrived.
+    #[prost(uint64, optional, tag = "9")]
+    pub copied_at: ::core::option::Option<u64>,
 }
 /// The reason why autopilot has not promoted a learner yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -3123,6 +3280,49 @@ impl RemovalKind {
             "REMOVAL_KIND_FORCE_LEAVE" => Some(Self::ForceLeave),
             "REMOVAL_KIND_CHECK_LEAVE" => Some(Self::CheckLeave),
             "REMOVAL_KIND_CHECK_OUTAGE" => Some(Self::CheckOutage),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AclReplicationCause {
+    Other = 0,
+    /// No server of the primary responds, or the primary has no leader.
+    Unreachable = 1,
+    /// The secondary's leader has no replication token.
+    NoToken = 2,
+    /// The primary refuses the token or the link, or is no primary.
+    Refused = 3,
+    /// An operator must confirm the primary's cluster.
+    Unconfirmed = 4,
+    /// A global token has the accessor ID or the secret of a local one.
+    Conflict = 5,
+}
+impl AclReplicationCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Other => "ACL_REPLICATION_CAUSE_OTHER",
+            Self::Unreachable => "ACL_REPLICATION_CAUSE_UNREACHABLE",
+            Self::NoToken => "ACL_REPLICATION_CAUSE_NO_TOKEN",
+            Self::Refused => "ACL_REPLICATION_CAUSE_REFUSED",
+            Self::Unconfirmed => "ACL_REPLICATION_CAUSE_UNCONFIRMED",
+            Self::Conflict => "ACL_REPLICATION_CAUSE_CONFLICT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ACL_REPLICATION_CAUSE_OTHER" => Some(Self::Other),
+            "ACL_REPLICATION_CAUSE_UNREACHABLE" => Some(Self::Unreachable),
+            "ACL_REPLICATION_CAUSE_NO_TOKEN" => Some(Self::NoToken),
+            "ACL_REPLICATION_CAUSE_REFUSED" => Some(Self::Refused),
+            "ACL_REPLICATION_CAUSE_UNCONFIRMED" => Some(Self::Unconfirmed),
+            "ACL_REPLICATION_CAUSE_CONFLICT" => Some(Self::Conflict),
             _ => None,
         }
     }

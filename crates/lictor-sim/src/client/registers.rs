@@ -151,7 +151,10 @@ impl RegisterClient {
             }
             _ => {
                 let row = Some(acl_delete::Row::Policy(Bytes::from_static(POLICY)));
-                let delete = Command::AclDelete(AclDelete { row });
+                let delete = Command::AclDelete(AclDelete {
+                    row,
+                    keeps_acl_copies: false,
+                });
                 (Action::Delete, Request::Write(Box::new(delete)))
             }
         };

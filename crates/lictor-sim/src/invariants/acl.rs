@@ -45,6 +45,7 @@ impl AclChecker {
             }
             Command::AclDelete(AclDelete {
                 row: Some(acl_delete::Row::Token(accessor)),
+                ..
             }) => {
                 let expires_ns = self.expiries.remove(accessor);
                 ensure(expires_ns.is_some_and(|at| at <= now_ns), || {
@@ -119,7 +120,10 @@ mod tests {
 
     fn reap(id: u8) -> Command {
         let row = Some(acl_delete::Row::Token(vec![id; 16].into()));
-        Command::AclDelete(AclDelete { row })
+        Command::AclDelete(AclDelete {
+            row,
+            keeps_acl_copies: false,
+        })
     }
 
     fn builtins() -> Vec<Command> {

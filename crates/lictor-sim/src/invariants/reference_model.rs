@@ -118,7 +118,7 @@ fn apply(entry: &LogEntry, context: &mut SimContext<'_>) -> CheckResult {
             _ => None,
         };
         context.stats.versioned_entries += u64::from(command.min_cluster_version() > 0);
-        if let Command::AclDelete(AclDelete { row }) = &command {
+        if let Command::AclDelete(AclDelete { row, .. }) = &command {
             context.stats.tokens_reaped += u64::from(matches!(row, Some(acl_delete::Row::Token(_))));
         }
         expires_keys = matches!(command, Command::KvExpire(_));

@@ -64,7 +64,11 @@ impl Process {
         let sha256 = DIGEST.to_vec().into();
         self.tasks.add(Box::pin(async move {
             // If the proposal fails, the run has no restore.
-            let _ = node.propose(Command::Restore(Restore { sha256 })).await;
+            let restore = Restore {
+                sha256,
+                keeps_acl_copies: false,
+            };
+            let _ = node.propose(Command::Restore(restore)).await;
         }));
     }
 }

@@ -340,3 +340,54 @@ fn prefix_end_skips_trailing_ff_bytes() {
     assert_eq!(prefix_end(b"\xff"), None);
     assert_eq!(prefix_end(b""), None);
 }
+
+fn differences(one: &Tree<Item>, other: &Tree<Item>) -> (Vec<[Option<Item>; 2]>, usize) {
+    let (mut found, mut visited) = (Vec::new(), 0);
+    one.compare(other, |ours, theirs| {
+        visited += 1;
+        found.extend((ours != theirs).then(|| [ours.cloned(), theirs.cloned()]));
+    });
+    (found, visited)
+}
+
+#[test]
+fn comparison_with_a_clone_visits_only_the_changed_leaves() {
+    let mut tree = Tree::default();
+    for number in 0..50_000 {
+        tree.insert(item(&numbered(number), 1));
+    }
+    let mut changed = tree.clone();
+    let removed = changed.remove(&numbered(31_415));
+
+    let (found, visited) = differences(&tree, &changed);
+
+    assert_eq!(found, [[removed, None]]);
+    assert!(visited <= 2 * LEAF_ROWS, "{visited}");
+}
+
+proptest! {
+    #[test]
+    fn comparison_finds_every_difference(
+        len in 0..600_u32,
+        kept_min in 0..600_u32,
+        writes in prop::collection::vec((0..700_u32, 0..3_u64), 0..400),
+    ) {
+        let mut tree = Tree::default();
+        for number in 0..len {
+            tree.insert(item(&numbered(number), 1));
+        }
+        let mut changed = tree.clone();
+        for number in 0..kept_min.saturating_sub(300) * 2 {
+            changed.remove(&numbered(number));
+        }
+        for (number, index) in writes {
+            match index {
+                0 => changed.remove(&numbered(number)),
+                _ => changed.insert(item(&numbered(number), index)),
+            };
+        }
+
+        let pairs = (0..700).map(|number| [&tree, &changed].map(|tree| tree.get(&numbered(number)).cloned()));
+        prop_assert_eq!(differences(&tree, &changed).0, pairs.filter(|[one, other]| one != other).collect::<Vec<_>>());
+    }
+}

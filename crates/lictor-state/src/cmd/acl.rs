@@ -14,12 +14,12 @@ use super::Apply;
 use crate::composite_key::Key;
 use crate::{ApplyError, Table, TableRow, WatchScope};
 
-fn reject<T>(message: impl Into<String>) -> Result<T, ApplyError> {
+pub(super) fn reject<T>(message: impl Into<String>) -> Result<T, ApplyError> {
     Err(ApplyError::Other(message.into()))
 }
 
 /// Formats a binary ID as a UUID string.
-fn format_id(id: &[u8]) -> String {
+pub(super) fn format_id(id: &[u8]) -> String {
     SessionId::from_slice(id).map_or_else(String::new, |id| id.to_string())
 }
 
@@ -37,8 +37,11 @@ impl Apply<'_> {
             Some(acl_set::Row::AuthMethod(row)) => self.set_acl_auth_method(row, set.is_new),
             Some(acl_set::Row::BindingRule(row)) => self.set_acl_binding_rule(row, set.is_new),
             None => reject("ACL command contains no object to write"),
+        }?;
+        if set.is_global() {
+            self.mark_acl_copies_modified();
         }
-        .map(|()| true)
+        Ok(true)
     }
 
     fn set_acl_token(&mut self, row: &AclTokenRow, is_new: bool) -> Result<(), ApplyError> {
@@ -64,20 +67,27 @@ impl Apply<'_> {
             return reject(format!("auth method {:?} not found", row.auth_method));
         }
         self.check_acl_links(&row.policies, &row.roles)?;
+        self.put_acl_token(row, old.map(|old| old.create_index));
+        Ok(())
+    }
+
+    /// Stores a token. `created_at` is the create index of the token that it replaces.
+    pub(super) fn put_acl_token(&mut self, row: &AclTokenRow, created_at: Option<u64>) {
         let row = Arc::new(AclTokenRow {
             accessor: Bytes::copy_from_slice(&row.accessor),
             policies: copy_ids(&row.policies),
             roles: copy_ids(&row.roles),
-            create_index: old.map_or(self.index, |old| old.create_index),
+            create_index: created_at.unwrap_or(self.index),
             modify_index: self.index,
             ..row.clone()
         });
         self.state.acl.tokens.add(&row);
         self.acl_changed(WatchScope::AclTokens);
-        // A change list waits for changes to its own token only, because other tokens are created all day.
-        self.mark_dirty(WatchScope::AclTokens, row.accessor.clone());
+        if created_at.is_some() {
+            // A change list waits for changes to its own token only, because other tokens are created all day.
+            self.mark_dirty(WatchScope::AclTokens, row.accessor.clone());
+        }
         self.record_put(TableRow::AclToken(row));
-        Ok(())
     }
 
     /// Checks that the linked policies and roles exist. They may be deleted later, which leaves the links
@@ -111,16 +121,20 @@ impl Apply<'_> {
                 row.name
             ));
         }
+        self.put_acl_policy(row, old.map(|old| old.create_index));
+        Ok(())
+    }
+
+    pub(super) fn put_acl_policy(&mut self, row: &AclPolicyRow, created_at: Option<u64>) {
         let row = Arc::new(AclPolicyRow {
             id: Bytes::copy_from_slice(&row.id),
-            create_index: old.map_or(self.index, |old| old.create_index),
+            create_index: created_at.unwrap_or(self.index),
             modify_index: self.index,
             ..row.clone()
         });
         self.state.acl.policies.add(&row);
         self.acl_changed(WatchScope::AclPolicies);
         self.record_put(TableRow::AclPolicy(row));
-        Ok(())
     }
 
     fn set_acl_role(&mut self, row: &AclRoleRow, is_new: bool) -> Result<(), ApplyError> {
@@ -147,17 +161,21 @@ impl Apply<'_> {
                 format_id(id)
             ));
         }
+        self.put_acl_role(row, old.map(|old| old.create_index));
+        Ok(())
+    }
+
+    pub(super) fn put_acl_role(&mut self, row: &AclRoleRow, created_at: Option<u64>) {
         let row = Arc::new(AclRoleRow {
             id: Bytes::copy_from_slice(&row.id),
             policies: copy_ids(&row.policies),
-            create_index: old.map_or(self.index, |old| old.create_index),
+            create_index: created_at.unwrap_or(self.index),
             modify_index: self.index,
             ..row.clone()
         });
         self.state.acl.roles.add(&row);
         self.acl_changed(WatchScope::AclPolicies);
         self.record_put(TableRow::AclRole(row));
-        Ok(())
     }
 
     fn set_acl_auth_method(&mut self, row: &AclAuthMethodRow, is_new: bool) -> Result<(), ApplyError> {
@@ -207,22 +225,20 @@ impl Apply<'_> {
 
     /// Deletes an ACL object and returns whether it existed.
     pub(super) fn acl_delete(&mut self, delete: &AclDelete) -> bool {
+        if self.state.deletes_global_acl(delete) {
+            self.mark_acl_copies_modified();
+        }
         match &delete.row {
             Some(acl_delete::Row::Token(id)) => self.delete_acl_token(id),
-            Some(acl_delete::Row::Policy(id)) => {
-                let existed = self.state.acl.policies.remove(id).is_some();
-                self.record_acl_delete(existed, WatchScope::AclPolicies, Table::AclPolicy, id)
-            }
-            Some(acl_delete::Row::Role(id)) => {
-                let existed = self.state.acl.roles.remove(id).is_some();
-                self.record_acl_delete(existed, WatchScope::AclPolicies, Table::AclRole, id)
-            }
+            Some(acl_delete::Row::Policy(id)) => self.delete_acl_policy(id),
+            Some(acl_delete::Row::Role(id)) => self.delete_acl_role(id),
             Some(acl_delete::Row::BindingRule(id)) => self.delete_acl_binding_rule(id),
             Some(acl_delete::Row::AuthMethod(name)) => {
                 let tokens: Vec<_> = self
                     .state
                     .acl
                     .tokens_by_method(name)
+                    .filter(|row| row.local || !delete.keeps_acl_copies)
                     .map(|row| row.accessor.clone())
                     .collect();
                 let bindings: Vec<_> = self
@@ -245,7 +261,17 @@ impl Apply<'_> {
         }
     }
 
-    fn delete_acl_token(&mut self, id: &[u8]) -> bool {
+    pub(super) fn delete_acl_policy(&mut self, id: &[u8]) -> bool {
+        let existed = self.state.acl.policies.remove(id).is_some();
+        self.record_acl_delete(existed, WatchScope::AclPolicies, Table::AclPolicy, id)
+    }
+
+    pub(super) fn delete_acl_role(&mut self, id: &[u8]) -> bool {
+        let existed = self.state.acl.roles.remove(id).is_some();
+        self.record_acl_delete(existed, WatchScope::AclPolicies, Table::AclRole, id)
+    }
+
+    pub(super) fn delete_acl_token(&mut self, id: &[u8]) -> bool {
         let existed = self.state.acl.tokens.remove(id).is_some();
         self.record_acl_delete(existed, WatchScope::AclTokens, Table::AclToken, id)
     }
@@ -275,6 +301,7 @@ impl Apply<'_> {
         };
         self.set_acl_token(token, true)?;
         self.state.acl_bootstrap_index = self.index;
+        self.mark_acl_copies_modified();
         Ok(true)
     }
 

@@ -113,7 +113,13 @@ fn token_in_a_snapshot_is_found_by_its_secret() {
     assert!(received.state.acl_token_by_secret("s").is_some());
     let row = Some(acl_delete::Row::Token(Bytes::from(vec![1; 16])));
     assert_eq!(
-        apply(&mut state, &Command::AclDelete(AclDelete { row })),
+        apply(
+            &mut state,
+            &Command::AclDelete(AclDelete {
+                row,
+                keeps_acl_copies: false
+            })
+        ),
         Ok(true)
     );
     assert!(state.acl_token_by_secret("s").is_none());
@@ -136,7 +142,14 @@ fn tokens_do_not_outlive_their_auth_method() {
     set(&mut state, login(1, "s"), true).unwrap();
 
     let row = Some(acl_delete::Row::AuthMethod("SSO".to_owned()));
-    apply(&mut state, &Command::AclDelete(AclDelete { row })).unwrap();
+    apply(
+        &mut state,
+        &Command::AclDelete(AclDelete {
+            row,
+            keeps_acl_copies: false,
+        }),
+    )
+    .unwrap();
 
     assert!(state.acl_token_by_secret("s").is_none());
     assert!(

@@ -1,6 +1,7 @@
 //! Tests of the state machine, through the public API. They form one binary, which is compiled and linked once.
 
 mod acl;
+mod acl_replication;
 mod catalog;
 mod cluster_clock;
 mod command_costs;

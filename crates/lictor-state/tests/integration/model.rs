@@ -530,6 +530,7 @@ impl Model {
             Command::AclSet(_)
             | Command::AclDelete(_)
             | Command::AclBootstrap(_)
+            | Command::AclReplicate(_)
             | Command::Adopt(_)
             | Command::Cleanup(_)
             | Command::KvRetentionSet(_)

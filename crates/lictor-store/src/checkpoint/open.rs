@@ -5,9 +5,7 @@ use std::io;
 use std::path::Path;
 
 use lictor_state::Table;
-use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DEFAULT_COLUMN_FAMILY_NAME, ErrorKind, Options,
-};
+use rocksdb::{BlockBasedOptions, Cache, ColumnFamilyDescriptor, ErrorKind, Options};
 
 use super::Db;
 use crate::version_check::VERSION;
@@ -35,12 +33,7 @@ pub(super) fn open(path: &Path, memtables_bytes: usize) -> Result<(Db, bool), St
     if exists {
         reject_unknown_tables(path, &options)?;
     }
-    // The default column family is unused, but its options still affect the database.
-    let names = Table::ALL
-        .into_iter()
-        .map(Table::name)
-        .chain([DEFAULT_COLUMN_FAMILY_NAME]);
-    let columns = names.map(|name| {
+    let columns = Table::ALL.map(Table::name).map(|name| {
         let mut options = options.clone();
         options.set_disable_auto_compactions(exists && name == Table::Kv.name());
         ColumnFamilyDescriptor::new(name, options)
@@ -64,9 +57,7 @@ pub(super) fn open_read_only(path: &Path) -> Result<Db, StoreError> {
 fn reject_unknown_tables(path: &Path, options: &Options) -> Result<(), StoreError> {
     // Ignore read errors here; opening the database reports them.
     let found = Db::list_cf(options, path).unwrap_or_default();
-    let is_known = |name: &&String| {
-        **name == DEFAULT_COLUMN_FAMILY_NAME || Table::ALL.iter().any(|table| table.name() == **name)
-    };
+    let is_known = |name: &&String| Table::ALL.iter().any(|table| table.name() == **name);
     match found.iter().find(|name| !is_known(name)) {
         None => Ok(()),
         Some(name) => Err(StoreError::NewerVersion {

@@ -46,6 +46,7 @@ impl PendingServer {
             limit_watches: BLOCKING_QUERIES_MAX,
             staging_dir: dir.path().join("restore"),
         })?;
+        config.acl_primary().inspect(|name| node.set_acl_primary(name));
         node.configure_autopilot(autopilot(config));
         node.set_failure_timeout(config.failure_timeout);
         node.set_reconnect_timeout(config.reconnect_timeout);
@@ -188,6 +189,7 @@ pub(super) fn start_client(
         limit_watches: BLOCKING_QUERIES_MAX,
         staging_dir: dir.path().join("restore"),
     })?;
+    config.acl_primary().inspect(|name| node.set_acl_primary(name));
     let peers_config = peers_config(config, dir, &node)?;
     let peers = node.start_client_agent(me, RetryJoinAddresses::new(config), |handler| {
         Peers::new(peers_config, handler)

@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use lictor_agent::Agent;
 use lictor_config::RuntimeConfig;
-use lictor_node::{AclConfig, Node};
+use lictor_node::Node;
 
 use super::listeners::{self, TlsConfigSender};
 use super::startup::StartContext;
@@ -79,7 +79,7 @@ impl<'a> Reloader<'a> {
         if running.acl.is_some() {
             let acl = config.acl.as_ref();
             let initial_management = acl.map(|acl| acl.initial_management.clone()).unwrap_or_default();
-            self.node.enable_acl_tasks(AclConfig { initial_management });
+            self.node.enable_acl_tasks(initial_management);
         }
         let mut keys = running.keys_requiring_restart(&config);
         match self.tls_sender.as_ref().zip(https) {

@@ -13,6 +13,7 @@ use time::format_description::well_known::Rfc3339;
 
 use super::Severity::{Critical, Note, Warning};
 use super::{EXPIRY_WARNING_DAYS, Findings, datacenter_checks, member_checks, repair_checks, value_checks};
+use crate::commands::acl::replication;
 use crate::commands::{CommandError, query_failed};
 
 /// ID of the built-in `global-management` policy.
@@ -86,8 +87,17 @@ pub(super) async fn run_checks(
         checker.findings.add(Critical, text);
         return Ok(checker.findings);
     }
-    if checker.check_anonymous_access().await? {
-        checker.check_tokens(now).await?;
+    let is_failing = checker.check_acl_replication().await;
+    match checker.check_anonymous_access().await {
+        Ok(true) => checker.check_tokens(now).await?,
+        Ok(false) => {}
+        // A secondary denies every request until it has its first copy.
+        Err(_) if is_failing => {
+            let text = "The remaining checks were skipped, because this datacenter denies all requests.";
+            checker.findings.add(Note, text);
+            return Ok(checker.findings);
+        }
+        Err(error) => return Err(error),
     }
     let is_short_of_space = checker.check_server_health().await?;
     let has_large_values = remote.is_none() && checker.check_sizes(is_short_of_space).await?;
@@ -266,6 +276,43 @@ impl ClusterChecker {
             let name = format!("The certificate of {address}");
             self.findings.check_certificate(&name, &certificate, now);
         }
+    }
+
+    /// Checks a secondary datacenter's copy of the ACLs. Returns whether it is not known to be current.
+    async fn check_acl_replication(&mut self) -> bool {
+        let status = match replication::Status::fetch(&mut self.client).await {
+            Ok(status) if status.enabled => status,
+            Err(error @ ClientError::Status { status, .. }) if status.is_server_error() => {
+                self.findings.add(
+                    Critical,
+                    format!("Failed to read the state of ACL replication: {error}."),
+                );
+                return true;
+            }
+            // ACLs are disabled, or the server has an earlier release.
+            Ok(_) | Err(_) => return false,
+        };
+        let (primary, lag) = (&status.source_datacenter, status.lag());
+        if !status.error_cause.is_empty() {
+            let error = &status.last_error_message;
+            let text = format!(
+                "Changes to the ACLs in datacenter {primary}, including revocations, do not take effect here. The lag is {lag}. \
+                 The error is: {error}."
+            );
+            self.findings.add(Critical, text);
+        } else if status.has_succeeded() {
+            (self.findings).add(
+                Note,
+                format!("ACLs are copied from datacenter {primary}, with a lag of {lag}."),
+            );
+            return false;
+        } else {
+            let text = format!(
+                "The leader is still comparing its ACLs with datacenter {primary}. Run `lictor doctor` again."
+            );
+            self.findings.add(Note, text);
+        }
+        true
     }
 
     /// Checks which permissions requests without a token have. Returns whether ACLs are enabled.

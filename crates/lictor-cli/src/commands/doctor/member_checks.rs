@@ -25,6 +25,9 @@ struct Settings {
     acls_enabled: bool,
     #[serde(rename = "ACLDefaultPolicy")]
     default_policy: String,
+    /// Servers of release 0.1.0 omit it.
+    #[serde(default, rename = "ACLPrimary")]
+    acl_primary: String,
     default_token_permissions: Vec<String>,
     script_checks: bool,
     plaintext_address: String,
@@ -74,6 +77,7 @@ pub(super) fn run_checks(members: &[Member], now: i64, findings: &mut Findings) 
             format!("With the servers' settings, {key_holders}."),
         );
     }
+    check_same_primary(members, findings);
     let mut affected = BTreeMap::<_, Vec<_>>::new();
     for member in members {
         for problem in problems(member, strongest, now) {
@@ -82,6 +86,31 @@ pub(super) fn run_checks(members: &[Member], now: i64, findings: &mut Findings) 
     }
     for ((severity, text), names) in affected {
         findings.add(severity, format!("On {}: {text}.", list_names(&names)));
+    }
+}
+
+/// Only the leader's setting decides whether ACLs are copied, so a difference shows at an election.
+fn check_same_primary(members: &[Member], findings: &mut Findings) {
+    let mut by_primary = BTreeMap::<_, Vec<_>>::new();
+    for server in members.iter().filter(|member| member.server) {
+        let Some(settings) = &server.settings else {
+            continue;
+        };
+        let primary = Some(&*settings.acl_primary).filter(|name| !name.is_empty());
+        by_primary
+            .entry(primary.unwrap_or("their own"))
+            .or_default()
+            .push(server.node.as_str());
+    }
+    if by_primary.len() > 1 {
+        let groups = by_primary
+            .iter()
+            .map(|(primary, names)| format!("{primary} on {}", list_names(names)));
+        let groups = groups.collect::<Vec<_>>().join("; ");
+        let text = format!(
+            "The servers have different primary datacenters: {groups}. Give all of them the same primary_datacenter."
+        );
+        findings.add(Critical, text);
     }
 }
 

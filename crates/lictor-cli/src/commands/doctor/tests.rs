@@ -250,6 +250,7 @@ fn healthy_cluster_has_no_findings() {
         r#"[{"AccessorID":"a","Policies":[{"ID":"00000000-0000-0000-0000-000000000001","Name":"g"}]}]"#;
     let responses = [
         (200, "\"10.0.0.1:8300\""),
+        (200, r#"{"Enabled":false}"#),
         (200, &authorize_response([false; 5])),
         (200, tokens),
         (200, HEALTHY_STATE),
@@ -282,6 +283,7 @@ fn cluster_findings_are_sorted_by_severity() {
     let sessions = r#"[{"ID":"s-1","TTL":"","NodeChecks":[],"ServiceChecks":null},{"ID":"s-2","TTL":"10s"}]"#;
     let responses = [
         (200, "\"10.0.0.1:8300\""),
+        (401, "ACL support disabled"),
         (401, "ACL support disabled"),
         (200, &health),
         (200, &QUOTA_GAUGES.replace("790", "800")),
@@ -321,6 +323,7 @@ fn cluster_findings_are_sorted_by_severity() {
 fn anonymous_access_and_skipped_checks_are_reported() {
     let responses = [
         (200, "\"10.0.0.1:8300\""),
+        (200, r#"{"Enabled":false}"#),
         (200, &authorize_response([false, false, true, false, true])),
         (403, "Permission denied"),
         (403, "Permission denied"),

@@ -20,6 +20,8 @@ const NAME_MAX_BYTES: usize = 63;
 /// The credentials and addresses of the datacenter that has the CA, from which a new one is generated.
 pub(super) struct FirstDatacenter {
     pub(super) name: String,
+    /// The datacenter that has its ACLs. After a promotion, that is another one.
+    pub(super) primary: String,
     pub(super) domain: String,
     pub(super) ca: CertKeyPair,
     pub(super) key: String,
@@ -62,6 +64,7 @@ impl FirstDatacenter {
         }
         Ok(Self {
             name: first.datacenter.clone(),
+            primary: first.primary_datacenter.clone(),
             domain: first.dns.domain.trim_end_matches('.').to_owned(),
             ca,
             key,
@@ -74,6 +77,12 @@ impl FirstDatacenter {
             return Err(format!(
                 "its datacenter is also named {}. Choose another name with -dc",
                 self.name
+            ));
+        }
+        if args.dc.eq_ignore_ascii_case(&self.primary) {
+            return Err(format!(
+                "its primary datacenter is also named {}. Choose another name with -dc",
+                self.primary
             ));
         }
         if args.dc.len().max(self.name.len()) > NAME_MAX_BYTES {
@@ -104,9 +113,12 @@ impl FirstDatacenter {
             domain => format!("domain = {}\n", quoted(domain)),
         };
         format!(
-            "\n# The servers of datacenter {}, which introduce all other datacenters.\nretry_join_wan = [{}]\n{domain}",
+            "\n# The servers of datacenter {}, which introduce all other datacenters.\nretry_join_wan = [{}]\n{domain}\
+             \n# Policies, roles and global tokens are copies from this datacenter.\nprimary_datacenter = {}\n\
+             acl {{\n  enable_token_replication = true\n}}\n",
             self.name,
-            servers.join(", ")
+            servers.join(", "),
+            quoted(&self.primary)
         )
     }
 }
@@ -198,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn added_datacenter_shares_the_ca_and_the_key_but_not_the_token() {
+    fn added_datacenter_shares_the_ca_and_the_key_and_is_a_secondary() {
         let dir = with_east();
         for server in ["east/server-1/lictor.hcl", "east/server-2/lictor.hcl"] {
             edit(&dir, server, |text| text + "domain = \"example\"\n");
@@ -214,14 +226,20 @@ mod tests {
         };
         let (east, west) = (load("east"), load("new"));
         assert_eq!(west.encrypt, east.encrypt);
-        assert_eq!(west.primary_datacenter, "west");
+        assert_eq!(west.acl_primary(), Some("east"));
         assert_eq!(west.peer_tls.policy.server_name, "server.west.example");
         let certificates = west.peer_tls.load().expect("the certificates should load");
         certificates
             .check_server_name()
             .expect("the certificate should have the servers' name");
-        let token = |config: &RuntimeConfig| config.acl.as_ref().map(|acl| acl.initial_management.clone());
-        assert_ne!(token(&west), token(&east));
+        assert!(
+            west.acl
+                .is_some_and(|acl| acl.initial_management.is_empty() && !acl.default_allow)
+        );
+        let token =
+            fs::read_to_string(dir.path().join("new/replication-token")).expect("failed to read the token");
+        assert_eq!(west.tokens.0["replication"], token.trim());
+        assert!(!result.out.contains(token.trim()), "{}", result.out);
         let wan = west.wan.expect("federation should be enabled");
         assert_eq!(wan.retry_join.addresses, ["10.0.0.1:8302", "[::2]:8302"]);
         let read = |file| fs::read(dir.path().join(file)).expect("failed to read the CA");

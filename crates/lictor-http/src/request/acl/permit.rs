@@ -7,6 +7,7 @@ use lictor_proto::v1::AclTokenRow;
 use smallvec::{SmallVec, smallvec};
 
 use super::{Access, AuthzState, Permission, RequestAuthorizer, Resource};
+use crate::request::primary_datacenter::PrimaryApproval;
 use crate::response::error::ApiError;
 
 /// Proof that a request's token has write permission. Every method in `request::effects` requires one, and
@@ -50,6 +51,11 @@ impl RequestAuthorizer {
 impl Permit {
     /// Permits the ACL bootstrap, which needs no token. The state machine accepts it only once per reset.
     pub(crate) fn for_acl_bootstrap() -> Self {
+        Self(None)
+    }
+
+    /// Permits setting the replication token in a datacenter that knows no token yet.
+    pub(crate) fn for_replication_token(_approved: &PrimaryApproval) -> Self {
         Self(None)
     }
 

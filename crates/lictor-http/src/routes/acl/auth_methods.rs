@@ -131,6 +131,11 @@ async fn write(mut ctx: RequestContext, name: &str) -> Result<Reply, ApiError> {
         row.r#type.clone_from(&old.r#type);
     }
     check(&row, old.as_deref(), ttl_ns)?;
+    if row.token_locality == "global" && ctx.api.node.acl_primary().is_some() {
+        return Err(ApiError::internal(
+            "Invalid Auth Method: TokenLocality 'global' can only be used in the primary datacenter",
+        ));
+    }
     row.max_token_ttl_ns = ttl_ns.unsigned_abs();
     let invalid = |cause: ConfigError| ApiError::internal(format!("Invalid Auth Method: {cause}"));
     let method = Authenticator::read(&row).map_err(invalid)?;

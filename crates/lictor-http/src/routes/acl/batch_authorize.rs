@@ -1,4 +1,4 @@
-//! Handlers for batch authorization checks and for the ACL replication status.
+//! Handler for batch authorization checks.
 
 use lictor_acl::{Access as Level, Resource as Kind};
 use lictor_proto::go_json;
@@ -6,7 +6,6 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{BODY_MAX_BYTES, check_enabled};
-use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -65,24 +64,4 @@ pub(crate) async fn authorize(mut ctx: RequestContext) -> Result<Reply, ApiError
         });
     }
     Ok(Reply::json(&responses))
-}
-
-/// Handles `GET /v1/acl/replication`. Always reports replication as disabled, because each datacenter has its
-/// own tokens.
-pub(crate) async fn replication(ctx: RequestContext) -> Result<Reply, ApiError> {
-    check_enabled(&ctx)?;
-    ctx.read_options()?;
-    ctx.authorize(Resource::Acl, Access::Read)?;
-    Ok(Reply::json(&json!({
-        "Enabled": false,
-        "Running": false,
-        "SourceDatacenter": "",
-        "ReplicationType": "",
-        "ReplicatedIndex": 0,
-        "ReplicatedRoleIndex": 0,
-        "ReplicatedTokenIndex": 0,
-        "LastSuccess": "0001-01-01T00:00:00Z",
-        "LastError": "0001-01-01T00:00:00Z",
-        "LastErrorMessage": "",
-    })))
 }

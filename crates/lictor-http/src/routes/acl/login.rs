@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use lictor_auth::{Authenticator, Identity, is_expired};
 use lictor_node::Consistency;
 use lictor_proto::go_json::{self, DecodeError, Object};
@@ -15,6 +16,7 @@ use serde_json::json;
 use super::{BODY_MAX_BYTES, check_enabled, delete, tokens};
 use crate::request::acl::Permit;
 use crate::request::context::RequestContext;
+use crate::request::primary_datacenter;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
@@ -134,6 +136,9 @@ pub(crate) async fn logout(ctx: RequestContext) -> Result<Reply, ApiError> {
     };
     let token = token.ok_or_else(|| ApiError::forbidden("ACL not found"))?;
     let permit = Permit::for_logout(&token)?;
+    if let Some(primary) = ctx.api.node.acl_primary().filter(|_| !token.local) {
+        return primary_datacenter::write(&ctx, primary, Bytes::new()).await;
+    }
     delete(&ctx, &permit, acl_delete::Row::Token(token.accessor.clone())).await?;
     Ok(Reply::bool(true))
 }

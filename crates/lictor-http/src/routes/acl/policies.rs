@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{
     authorize_write, body, check_body_id, check_enabled, delete, format_id, hash, is_create, new_id,
-    parse_id, read, set,
+    parse_id, read, set, write_in_primary,
 };
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
@@ -73,19 +73,25 @@ fn not_found() -> ApiError {
 }
 
 /// Handles `PUT /v1/acl/policy`: creates a policy.
-pub(crate) async fn create_policy(ctx: RequestContext) -> Result<Reply, ApiError> {
+pub(crate) async fn create_policy(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
+    if let Some(reply) = write_in_primary(&mut ctx).await? {
+        return Ok(reply);
+    }
     write(ctx, None).await
 }
 
 /// Handles `/v1/acl/policy/:id`: reads, updates or deletes a policy.
-pub(crate) async fn policy(ctx: RequestContext) -> Result<Reply, ApiError> {
+pub(crate) async fn policy(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let text = ctx.param_text().into_owned();
     if text.is_empty() {
         return Err(ApiError::bad_request("Missing policy ID"));
     }
     let id = parse_id(&text, "policy")?;
+    if let Some(reply) = write_in_primary(&mut ctx).await? {
+        return Ok(reply);
+    }
     match ctx.verb {
         Verb::Get => {
             let find = |state: &State| state.acl_policy(&id).map(|row| to_response(row, true));

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::{
     Attachments, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy, authorize_write, body, check_body_id,
     check_enabled, delete, format_id, hash, is_create, new_id, parse_id, read, resolve, set, to_links,
-    to_node_identities, to_service_identities, to_templated_policies,
+    to_node_identities, to_service_identities, to_templated_policies, write_in_primary,
 };
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
@@ -75,19 +75,25 @@ pub(crate) async fn roles(ctx: RequestContext) -> Result<Reply, ApiError> {
 }
 
 /// Handles `PUT /v1/acl/role`: creates a role.
-pub(crate) async fn create_role(ctx: RequestContext) -> Result<Reply, ApiError> {
+pub(crate) async fn create_role(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
+    if let Some(reply) = write_in_primary(&mut ctx).await? {
+        return Ok(reply);
+    }
     write(ctx, None).await
 }
 
 /// Handles `/v1/acl/role/:id`: reads, updates or deletes a role.
-pub(crate) async fn role(ctx: RequestContext) -> Result<Reply, ApiError> {
+pub(crate) async fn role(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let text = ctx.param_text().into_owned();
     if text.is_empty() {
         return Err(ApiError::bad_request("Missing role ID"));
     }
     let id = parse_id(&text, "role")?;
+    if let Some(reply) = write_in_primary(&mut ctx).await? {
+        return Ok(reply);
+    }
     match ctx.verb {
         Verb::Get => {
             let find = |state: &State| state.acl_role(&id).map(|row| to_response(state, row));

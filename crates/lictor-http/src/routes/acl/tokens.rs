@@ -15,12 +15,14 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{
-    Attachments, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy, authorize_write, body, check_enabled,
-    delete, format_id, format_time, hash, links, new_id, parse_id, parse_time, propose, read,
-    read_authorized, resolve, to_links, to_node_identities, to_service_identities, to_templated_policies,
+    Attachments, BODY_MAX_BYTES, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy, authorize_write, body,
+    check_enabled, delete, format_id, format_time, hash, links, new_id, parse_body, parse_id, parse_time,
+    propose, read, read_authorized, resolve, to_links, to_node_identities, to_service_identities,
+    to_templated_policies,
 };
 use crate::request::acl::Permit;
 use crate::request::context::{RequestContext, Verb};
+use crate::request::primary_datacenter;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
@@ -178,6 +180,11 @@ pub(crate) async fn tokens(ctx: RequestContext) -> Result<Reply, ApiError> {
 pub(crate) async fn token_self(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let options = ctx.read_options()?;
+    if ctx.api.node.uncopied_primary(&ctx.api.node.view()).is_some() {
+        ctx.authz()
+            .check_token()
+            .map_err(ApiError::with_failed_read_headers)?;
+    }
     let find = |state: &State| {
         let token = state.acl_token_by_secret(ctx.authz().secret());
         let token = token.filter(|token| !is_expired(token))?;
@@ -217,6 +224,9 @@ pub(crate) async fn token(ctx: RequestContext) -> Result<Reply, ApiError> {
             read(&ctx, WatchScope::AclTokens, not_found, find).await
         }
         Verb::Delete => {
+            if let Some(primary) = primary_of(&ctx, &id) {
+                return primary_datacenter::write(&ctx, primary, Bytes::new()).await;
+            }
             let permit = authorize_write(&ctx)?;
             if id == ANONYMOUS_ACCESSOR_ID[..] {
                 return Err(ApiError::internal(
@@ -234,6 +244,17 @@ pub(crate) async fn token(ctx: RequestContext) -> Result<Reply, ApiError> {
     }
 }
 
+/// Returns the datacenter that writes the token with the accessor ID `id`, if that is another one. An unknown token may be a global
+/// one whose copy has not arrived.
+fn primary_of<'a>(ctx: &'a RequestContext, id: &[u8]) -> Option<&'a str> {
+    let (primary, view) = (ctx.api.node.acl_primary()?, ctx.api.node.view());
+    // Users sometimes pass a secret in place of the accessor ID, and a local one must not leave this datacenter.
+    let token = view
+        .acl_token(id)
+        .or_else(|| view.acl_token_by_secret(ctx.param_text().get(..36)?));
+    token.is_none_or(|token| !token.local).then_some(primary)
+}
+
 fn warn_if_no_management_token(state: &State) {
     let manages = |row: &AclTokenRow| row.policies.iter().any(|id| *id == MANAGEMENT_POLICY_ID[..]);
     if !state.acl_tokens().any(|row| manages(row)) {
@@ -246,10 +267,13 @@ fn warn_if_no_management_token(state: &State) {
 
 async fn clone(mut ctx: RequestContext, id: &[u8]) -> Result<Reply, ApiError> {
     let bad_body = |cause: DecodeError| super::decode_error(OBJECT_KIND, &cause);
-    let description = body(&mut ctx, OBJECT_KIND)
-        .await?
+    let body = ctx.body(BODY_MAX_BYTES).await?;
+    let description = parse_body(&body, OBJECT_KIND)?
         .string("Description")
         .map_err(bad_body)?;
+    if let Some(primary) = primary_of(&ctx, id) {
+        return primary_datacenter::write(&ctx, primary, body).await;
+    }
     let permit = authorize_write(&ctx)?;
     let old = ctx.api.node.view().acl_token(id).cloned().ok_or_else(missing)?;
     if !old.auth_method.is_empty() {
@@ -439,8 +463,9 @@ impl TokenRequest {
 }
 
 async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiError> {
-    let object = body(&mut ctx, OBJECT_KIND).await?;
-    let request = TokenRequest::read(object).map_err(|cause| super::decode_error(OBJECT_KIND, &cause))?;
+    let body = ctx.body(BODY_MAX_BYTES).await?;
+    let request = TokenRequest::read(parse_body(&body, OBJECT_KIND)?);
+    let request = request.map_err(|cause| super::decode_error(OBJECT_KIND, &cause))?;
     if let Some(id) = &id
         && !request.accessor.is_empty()
         && !request.accessor.eq_ignore_ascii_case(&format_id(id))
@@ -448,6 +473,13 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
         return Err(ApiError::bad_request(
             "Token Accessor ID in URL and payload do not match",
         ));
+    }
+    let primary = id
+        .as_ref()
+        .map_or(ctx.api.node.acl_primary(), |id| primary_of(&ctx, id));
+    if let Some(primary) = primary.filter(|_| !request.local) {
+        check_not_local(&ctx, &request)?;
+        return primary_datacenter::write(&ctx, primary, body).await;
     }
     let permit = authorize_write(&ctx)?;
     // Only a login may set `AuthMethod`. The exception is `?create`, which imports a token that a login
@@ -496,6 +528,26 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
     store_token(&ctx, &permit, row, write).await
 }
 
+/// Refuses a global token with an ID of a local one. The primary would accept it, and learn the secret, but it could not be copied.
+fn check_not_local(ctx: &RequestContext, request: &TokenRequest) -> Result<(), ApiError> {
+    let view = ctx.api.node.view();
+    let accessor = Uuid::try_parse(&request.accessor).ok();
+    let twins = [
+        (
+            "AccessorID",
+            accessor.and_then(|id| view.acl_token(id.as_bytes())),
+        ),
+        ("SecretID", view.acl_token_by_secret(&request.secret)),
+    ];
+    let Some((field, _)) = (twins.into_iter()).find(|(_, twin)| twin.is_some_and(|token| token.local)) else {
+        return Ok(());
+    };
+    let _permit = authorize_write(ctx)?;
+    Err(ApiError::internal(format!(
+        "Invalid Token: {field} is already in use"
+    )))
+}
+
 /// Parses and validates an accessor ID or secret ID that the API client chose for a new token. Returns `None`
 /// if `text` is empty.
 fn parse_client_id(text: &str, field: &str) -> Result<Option<Bytes>, ApiError> {
@@ -528,6 +580,10 @@ async fn reset_index(file: &Path) -> u64 {
 /// `acl-bootstrap-reset` file in the data directory contains the current reset index.
 pub(crate) async fn bootstrap(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
+    if ctx.api.node.acl_primary().is_some() {
+        // Consul's response in a secondary datacenter.
+        return Err(ApiError::internal("ACL support disabled"));
+    }
     let mut secret = String::new();
     if ctx.content_length() != Some(0) {
         let bad_body = |cause: DecodeError| super::decode_error("Bootstrap", &cause);

@@ -27,7 +27,7 @@ pub(crate) async fn agent_self(ctx: RequestContext) -> Result<Reply, ApiError> {
     let mut info = json!({
         "Config": {
             "Datacenter": identity.datacenter,
-            "PrimaryDatacenter": identity.datacenter,
+            "PrimaryDatacenter": ctx.api.node.acl_primary().unwrap_or(&identity.datacenter),
             "NodeName": identity.node,
             "NodeID": identity.node_id,
             "Revision": "",

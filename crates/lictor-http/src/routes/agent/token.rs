@@ -5,8 +5,9 @@ use lictor_agent::{Secret, TokenKind};
 use lictor_proto::go_json::{DecodeError, Object};
 
 use super::json_body;
-use crate::request::acl::Resource;
+use crate::request::acl::{Permit, Resource};
 use crate::request::context::RequestContext;
+use crate::request::primary_datacenter;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
@@ -14,7 +15,7 @@ pub(crate) async fn set(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     if !ctx.api.acl.is_enabled() {
         return Err(ApiError::new(StatusCode::UNAUTHORIZED, "ACL support disabled"));
     }
-    let permit = ctx.permit(Resource::Agent(&ctx.api.node.identity().node))?;
+    let permit = authorize(&ctx).await?;
     let bad_body = |error: DecodeError| ApiError::bad_request(format!("Request decode failed: {error}"));
     let mut body = Object::new(json_body(&mut ctx).await?, "token").map_err(bad_body)?;
     let secret = Secret(body.string("Token").map_err(bad_body)?);
@@ -28,4 +29,18 @@ pub(crate) async fn set(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         ));
     }
     Ok(Reply::empty_json())
+}
+
+/// A secondary datacenter knows no token before it has a replication token, so its primary authorizes the request that sets one.
+async fn authorize(ctx: &RequestContext) -> Result<Permit, ApiError> {
+    let (node, authz) = (&ctx.api.node, ctx.authz());
+    // The recovery token works already. The request's own authorizer would keep a denial, and replace the response with it.
+    if let Some(primary) = node.uncopied_primary(&node.view())
+        && TokenKind::from_name(&ctx.param_text()) == Some(TokenKind::Replication)
+        && authz.with_token(authz.secret()).check_token().is_err()
+    {
+        let approval = primary_datacenter::approve(ctx, primary).await?;
+        return Ok(Permit::for_replication_token(&approval));
+    }
+    ctx.permit(Resource::Agent(&node.identity().node))
 }

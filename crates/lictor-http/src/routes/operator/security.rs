@@ -58,6 +58,7 @@ fn settings_json(ctx: &RequestContext, settings: &MemberSettings) -> Value {
     json!({
         "ACLsEnabled": settings.acl_enabled,
         "ACLDefaultPolicy": if settings.acl_default_allow { "allow" } else { "deny" },
+        "ACLPrimary": settings.acl_primary,
         "DefaultTokenPermissions": permissions.collect::<Vec<_>>(),
         "ScriptChecks": settings.script_checks,
         "PlaintextAddress": settings.plaintext_address,

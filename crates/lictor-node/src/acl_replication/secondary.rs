@@ -1,0 +1,462 @@
+//! The secondary's end of a stream, which runs on its leader.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use lictor_core::Role;
+use lictor_peer::BulkStream;
+use lictor_proto::limits::ENTRY_MAX_BYTES;
+use lictor_proto::v1::{
+    AclCopyEnd, AclCopyReply, AclCopyRequest, AclReplicate, AclReplicationCause as Cause,
+    AclReplicationError, AclReplicationStatus, AclSource,
+};
+use lictor_proto::{Command, Term, is_recovered_cluster};
+use lictor_state::{AclCopy, AclDiff, AclLosses, Outcome, State};
+use prost::Message as _;
+use tokio::sync::watch;
+
+use super::message_stream::{MessageReader, send};
+use super::{AclReplication, BATCH_BYTES, Progress, compute, failure, format_id};
+use crate::clock::unix_time_ns;
+use crate::federation::remote_datacenter::{NO_PATH_MESSAGE, RemoteDatacenter};
+use crate::transport::rpc_kind;
+
+/// The delay before the first new stream after an error, and before each one that a request or a new token causes.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+/// The longest such delay while the primary is unreachable. An attempt then fails without sending anything.
+const UNREACHABLE_DELAY_MAX: Duration = Duration::from_millis(500);
+/// The longest such delay after other errors.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+/// A stream is replaced after this time without data. The primary reports the lack of a leader sooner.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// The size up to which change sets that have already arrived are stored together.
+const MERGED_MAX_BYTES: u64 = 4 << 20;
+/// Maximum length of an error text from the primary.
+const ERROR_MAX_CHARS: usize = 512;
+
+type Result<T> = std::result::Result<T, AclReplicationError>;
+
+/// Follows the primary during one term.
+struct Replicator<'a> {
+    replication: &'a AclReplication,
+    primary: &'a str,
+    term: Term,
+    /// The primary's objects as of the last change set. It outlives a stream, so that its digests are computed only once.
+    copy: AclCopy,
+    barriers: watch::Receiver<u64>,
+    retry_delay: Duration,
+}
+
+/// Collects the messages of a stream into change sets.
+struct Receiver {
+    reader: MessageReader,
+    /// The messages that are not applied yet. The last change set may be incomplete.
+    replies: Vec<AclCopyReply>,
+    len_bytes: u64,
+    max_bytes: u64,
+}
+
+impl AclReplication {
+    /// Follows `primary` whenever this server is the leader. Returns when the node stops.
+    pub(super) async fn run(self: Arc<Self>, primary: String) {
+        let status = &self.replica.raft_status;
+        let mut roles = status.subscribe_role();
+        while *roles.borrow_and_update() != Role::Stopping {
+            let term = status.serving_term();
+            self.progress.send_replace(term.map(|term| Progress {
+                term,
+                status: AclReplicationStatus::default(),
+                current_at: Instant::now(),
+                passed_barrier: 0,
+                failed_barrier: 0,
+                confirmed_cluster: Bytes::new(),
+            }));
+            let replicator = term.map(|term| Replicator {
+                replication: &self,
+                primary: &primary,
+                term,
+                copy: AclCopy::default(),
+                barriers: self.barriers.subscribe(),
+                retry_delay: RETRY_DELAY_MIN,
+            });
+            let run = async {
+                match replicator {
+                    Some(replicator) => replicator.run().await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                // This cannot fail, because `self` keeps the sender.
+                _ = roles.changed() => {}
+                never = run => match never {},
+            }
+        }
+        self.progress.send_replace(None);
+    }
+}
+
+impl Replicator<'_> {
+    async fn run(mut self) -> Infallible {
+        loop {
+            let (token, barrier) = (self.token(), *self.barriers.borrow_and_update());
+            let Err(error) = self.connect(&token, barrier).await else {
+                continue;
+            };
+            let delay_max = match error.cause() {
+                Cause::Unreachable => UNREACHABLE_DELAY_MAX,
+                _ => RETRY_DELAY_MAX,
+            };
+            let retry_at = Instant::now() + self.retry_delay.min(delay_max);
+            self.retry_delay = (2 * self.retry_delay).min(delay_max);
+            self.record_error(error, barrier);
+            loop {
+                tokio::time::sleep(RETRY_DELAY_MIN).await;
+                if Instant::now() >= retry_at || *self.barriers.borrow() > barrier || self.token() != token {
+                    break;
+                }
+            }
+        }
+    }
+
+    fn token(&self) -> String {
+        let hooks = self.replication.hooks.get();
+        hooks.map(|hooks| (hooks.token)()).unwrap_or_default()
+    }
+
+    /// Opens a stream and follows it. Returns `Ok` if the stream must be replaced, because the token or the chosen server has changed.
+    async fn connect(&mut self, token: &str, barrier: u64) -> Result<()> {
+        let state = self.replication.replica.view.load_full();
+        let datacenter = self.check_preconditions(token, &state)?;
+        let mut copy = std::mem::take(&mut self.copy);
+        self.copy = compute(move || {
+            copy.advance(&state);
+            copy
+        })
+        .await?;
+        let opened = datacenter.open_bulk_stream(rpc_kind::WAN_ACL_COPY).await;
+        let (server, remote, stream) = opened.map_err(|error| self.unreachable(error))?;
+        let source = AclSource {
+            datacenter: self.primary.to_owned(),
+            cluster_id: (remote.cluster.map(|cluster| cluster.0.as_bytes().to_vec().into()))
+                .unwrap_or_default(),
+            is_modified: false,
+        };
+        let request = AclCopyRequest {
+            token: token.to_owned(),
+            digests: self.copy.bucket_digests(),
+            barrier,
+        };
+        let result = (self.follow(stream, request, &source, datacenter.changed(server.raft_id))).await;
+        if result
+            .as_ref()
+            .is_err_and(|error| error.cause() == Cause::Unreachable)
+        {
+            datacenter.report_failure(server.raft_id);
+        }
+        result
+    }
+
+    fn check_preconditions(&self, token: &str, state: &State) -> Result<Arc<RemoteDatacenter>> {
+        let (node, federation) = (
+            &self.replication.replica.identity.node,
+            &self.replication.federation,
+        );
+        if token.is_empty() {
+            let text = format!(
+                "the leader {node} has no replication token; set acl.tokens.replication on every server"
+            );
+            return Err(failure(Cause::NoToken, text));
+        }
+        if state.acl_token_by_secret(token).is_some_and(|token| token.local) {
+            let text = format!(
+                "the replication token of the leader {node} is a local token; use a token of the primary"
+            );
+            return Err(failure(Cause::NoToken, text));
+        }
+        federation
+            .check_enabled()
+            .map_err(|error| self.unreachable(error))?;
+        let datacenter = federation.datacenter(self.primary);
+        let datacenter =
+            datacenter.ok_or_else(|| self.unreachable(format!("{NO_PATH_MESSAGE}; check retry_join_wan")))?;
+        datacenter
+            .outage()
+            .map_or(Ok(datacenter), |reason| Err(self.unreachable(reason)))
+    }
+
+    async fn follow(
+        &mut self,
+        stream: BulkStream,
+        request: AclCopyRequest,
+        source: &AclSource,
+        server_changed: impl Future<Output = ()>,
+    ) -> Result<()> {
+        let (mut writer, mut server_changed) = (stream.writer, std::pin::pin!(server_changed));
+        let mut receiver = Receiver {
+            reader: MessageReader::new(stream.reader, ENTRY_MAX_BYTES),
+            replies: Vec::new(),
+            len_bytes: 0,
+            max_bytes: self.replication.proposer.quota.restore_max_bytes(),
+        };
+        send(&mut writer, &request)
+            .await
+            .map_err(|error| self.unreachable(error))?;
+        while self.token() == request.token {
+            tokio::select! {
+                replies = receiver.next_change_sets() => {
+                    let replies = replies.map_err(|error| self.in_context(&error))?;
+                    self.store(replies, source).await?;
+                }
+                // This cannot fail, because `replication` keeps the sender.
+                _ = self.barriers.changed() => {
+                    let request = AclCopyRequest {
+                        barrier: *self.barriers.borrow_and_update(),
+                        ..AclCopyRequest::default()
+                    };
+                    send(&mut writer, &request).await.map_err(|error| self.unreachable(error))?;
+                }
+                () = &mut server_changed => break,
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies complete change sets to the copy, and makes the state equal to it unless that needs a confirmation.
+    async fn store(&mut self, replies: Vec<AclCopyReply>, source: &AclSource) -> Result<()> {
+        let end = replies
+            .last()
+            .and_then(|reply| reply.end.clone())
+            .unwrap_or_default();
+        let state = self.replication.replica.view.load_full();
+        let (known, restored_index) = (state.acl_source().cloned(), state.restored_at());
+        let is_recorded = known.as_ref() == Some(source) && !state.has_staged_acl_changes();
+        let (diff, conflict) = self.compare(replies, state).await?;
+        if self.copy.digest() != end.digest {
+            let text = "the objects that have arrived differ from those of the primary, so none was stored";
+            return Err(failure(Cause::Other, text));
+        }
+        if let Some(error) = self.check_confirmed(known.as_ref(), source, diff.losses()) {
+            self.record_error(error, end.barrier);
+            let cluster = source.cluster_id.clone();
+            (self.replication).update(|progress| progress.status.unconfirmed_cluster = cluster);
+            return Ok(());
+        }
+        let has_changes = !diff.is_empty();
+        if has_changes || !is_recorded {
+            self.propose(diff, source, restored_index).await?;
+        }
+        self.record_copy(&end, conflict);
+        if has_changes {
+            // The copy now shares the stored rows. Otherwise the next revocation would wait for a comparison of all of them.
+            self.compare(Vec::new(), self.replication.replica.view.load_full())
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn compare(
+        &mut self,
+        replies: Vec<AclCopyReply>,
+        state: Arc<State>,
+    ) -> Result<(AclDiff, Option<(Bytes, Bytes)>)> {
+        let mut copy = std::mem::take(&mut self.copy);
+        let (copy, changes) = compute(move || {
+            for reply in replies {
+                copy.clear_buckets(&reply.cleared_buckets);
+                copy.apply(reply.changes.unwrap_or_default());
+            }
+            let changes = copy.changes_for(&state);
+            (copy, changes)
+        })
+        .await?;
+        self.copy = copy;
+        Ok(changes)
+    }
+
+    /// Returns the reason why an operator must confirm `source` before its objects replace those of this datacenter.
+    fn check_confirmed(
+        &self,
+        known: Option<&AclSource>,
+        source: &AclSource,
+        losses: AclLosses,
+    ) -> Option<AclReplicationError> {
+        let (id, progress) = (&source.cluster_id, self.replication.progress.borrow());
+        let reason = match known {
+            _ if progress
+                .as_ref()
+                .is_some_and(|progress| progress.confirmed_cluster == id) =>
+            {
+                return None;
+            }
+            // Even a copy that only adds objects could bring back a token that was revoked here.
+            Some(known) if known.is_modified => {
+                "this datacenter has changed ACLs while it was a primary".to_owned()
+            }
+            Some(known) if known.cluster_id == id || is_recovered_cluster(id, &known.cluster_id) => {
+                return None;
+            }
+            Some(known) => format!(
+                "the ACLs here were copied from another cluster, in datacenter {}",
+                known.datacenter
+            ),
+            None if losses == AclLosses::default() => return None,
+            None => "this datacenter has ACL objects of its own".to_owned(),
+        };
+        let text = format!(
+            "replication from {} has stopped, because {reason}. It would delete or overwrite global tokens: {}, policies: {}, \
+             roles: {}. To allow that, run `lictor acl replication confirm {}`",
+            self.primary,
+            losses.tokens,
+            losses.policies,
+            losses.roles,
+            format_id(id)
+        );
+        Some(failure(Cause::Unconfirmed, text))
+    }
+
+    async fn propose(&self, diff: AclDiff, source: &AclSource, restored_index: u64) -> Result<()> {
+        let failed = |reason: &dyn std::fmt::Display| {
+            failure(
+                Cause::Other,
+                format_args!("failed to store the copied ACLs: {reason}"),
+            )
+        };
+        for (batch, (changes, is_last)) in (0..).zip(diff.into_batches(BATCH_BYTES)) {
+            let command = Command::AclReplicate(Box::new(AclReplicate {
+                changes: Some(changes),
+                batch,
+                source: is_last.then(|| source.clone()),
+                restored_index,
+            }));
+            if !Command::fits_in_entry(command.encoded_len()) {
+                return Err(failed(&"an object is too large for a log entry"));
+            }
+            match self
+                .replication
+                .proposer
+                .propose_in_term(self.term, command)
+                .await
+            {
+                Ok(Outcome::Failed(error)) => return Err(failed(&error)),
+                Ok(_) => {}
+                Err(error) => return Err(failed(&error)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that the state is equal to the copy, except for the tokens in `conflict` and any like them.
+    fn record_copy(&mut self, end: &AclCopyEnd, conflict: Option<(Bytes, Bytes)>) {
+        self.retry_delay = RETRY_DELAY_MIN;
+        self.replication.update(|progress| {
+            let status = &mut progress.status;
+            (status.policies_index, status.tokens_index) = (end.policies_index, end.tokens_index);
+            (status.unconfirmed_cluster, progress.confirmed_cluster) = (Bytes::new(), Bytes::new());
+            progress.passed_barrier = progress.passed_barrier.max(end.barrier);
+            if conflict.is_none() {
+                if status.error.take().is_some() || status.last_success_ns == 0 {
+                    tracing::info!(
+                        primary = self.primary,
+                        "copied the ACLs of the primary datacenter"
+                    );
+                }
+                (status.last_success_ns, progress.current_at) = (unix_time_ns(), Instant::now());
+            }
+        });
+        if let Some((global, local)) = conflict {
+            let text = format!(
+                "the global token {} was not copied, because the local token {} has the same accessor ID or secret; delete one of them",
+                format_id(&global),
+                format_id(&local)
+            );
+            self.record_error(failure(Cause::Conflict, text), 0);
+        }
+    }
+
+    /// Records an error of an attempt that began after `barrier`. Logs it unless it is the same as the last.
+    fn record_error(&self, error: AclReplicationError, barrier: u64) {
+        self.replication.update(|progress| {
+            let status = &mut progress.status;
+            if status.error.as_ref().is_none_or(|last| last.cause != error.cause) {
+                tracing::warn!(
+                    primary = self.primary,
+                    error = error.message,
+                    "failed to copy the ACLs of the primary datacenter; existing tokens keep working"
+                );
+            }
+            if matches!(
+                error.cause(),
+                Cause::NoToken | Cause::Refused | Cause::Unconfirmed
+            ) {
+                progress.failed_barrier = progress.failed_barrier.max(barrier);
+            }
+            if error.cause() != Cause::Unconfirmed {
+                status.unconfirmed_cluster = Bytes::new();
+            }
+            (status.last_error, status.last_error_ns) = (error.message.clone(), unix_time_ns());
+            status.error = Some(error);
+        });
+    }
+
+    fn unreachable(&self, reason: impl std::fmt::Display) -> AclReplicationError {
+        self.in_context(&failure(Cause::Unreachable, reason))
+    }
+
+    /// Names the primary in an error of the stream.
+    fn in_context(&self, error: &AclReplicationError) -> AclReplicationError {
+        let reason: String = error.message.chars().take(ERROR_MAX_CHARS).collect();
+        let text = format!(
+            "failed to copy from the primary datacenter {}: {reason}",
+            self.primary
+        );
+        failure(error.cause(), text)
+    }
+}
+
+impl Receiver {
+    /// Returns the messages of at least one complete change set. Adds those that have already arrived, so that a slow disk does
+    /// not fall behind a burst of changes. Cancel safe.
+    async fn next_change_sets(&mut self) -> Result<Vec<AclCopyReply>> {
+        let is_complete = |reply: &AclCopyReply| reply.end.is_some();
+        while !self.replies.last().is_some_and(is_complete) {
+            self.receive().await?;
+        }
+        while self.len_bytes < MERGED_MAX_BYTES
+            && let Some(received) = self.receive().now_or_never()
+        {
+            received?;
+        }
+        let complete = self.replies.iter().rposition(is_complete).map_or(0, |at| at + 1);
+        let rest = self.replies.split_off(complete);
+        self.len_bytes = rest.iter().map(size_bytes).sum();
+        Ok(std::mem::replace(&mut self.replies, rest))
+    }
+
+    async fn receive(&mut self) -> Result<()> {
+        let reply = self.reader.next::<AclCopyReply>(Some(SILENCE_MAX)).await;
+        let mut reply = reply.map_err(|error| failure(Cause::Unreachable, error))?;
+        if let Some(error) = reply.error.take() {
+            return Err(error);
+        }
+        self.len_bytes += size_bytes(&reply);
+        if self.len_bytes > self.max_bytes {
+            return Err(failure(Cause::Other, "its ACLs exceed limits.state_quota_bytes"));
+        }
+        self.replies.push(reply);
+        Ok(())
+    }
+}
+
+/// Estimates the memory of a message. A row occupies more than its encoding does.
+fn size_bytes(reply: &AclCopyReply) -> u64 {
+    let rows = reply.changes.as_ref().map_or(0, |changes| {
+        size_of_val(&changes.tokens[..])
+            + size_of_val(&changes.policies[..])
+            + size_of_val(&changes.roles[..])
+    });
+    (size_of_val(reply) + reply.encoded_len() + rows) as u64
+}
