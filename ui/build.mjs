@@ -31,8 +31,9 @@ export async function buildFiles() {
     format: "esm",
     target: ["es2022"],
     legalComments: "none",
-    jsx: "automatic",
-    jsxImportSource: "preact",
+    // `tsconfig.json` selects the automatic runtime for type checks. Its output repeats `children:` in most elements.
+    tsconfigRaw: { compilerOptions: { jsx: "react", jsxFactory: "jsxElement", jsxFragmentFactory: "JsxFragment" } },
+    inject: [resolve("src/jsx-factory.ts")],
   });
   const assets = new Map(outputFiles.map(({ path, contents }) => [path.split("/").pop(), Buffer.from(contents)]));
   assets.set("app.js", Buffer.concat([assets.get("app.js"), await licenseNotices(Object.keys(metafile.inputs))]));

@@ -1,13 +1,18 @@
 // ACL state: whether ACLs are enabled, the current token, and its permissions.
 import { createContext } from "preact";
 import { useContext, useEffect, useState } from "preact/hooks";
-import { ApiError, FORBIDDEN_EVENT, parseJson, request, sleep, TOKEN_SELF_PATH } from "./api";
+import { ApiError, FORBIDDEN_EVENT, parseJson, request, sleep, TOKEN_SELF_PATH, uncopiedPrimary } from "./api";
 import type { AclObject } from "./acl-objects";
 import { STATUS_TIMEOUT_MS } from "./cluster-status";
 import { hasLeader, useHasLeader } from "./leader";
 
-/** `token` is set if the server resolved the token that the UI sends. */
-export type AclStatus = { isEnabled: boolean; token?: AclObject };
+export type AclStatus = {
+  isEnabled: boolean;
+  /** Set if the server resolved the token that the UI sends. */
+  token?: AclObject;
+  /** The primary datacenter, while this is a secondary that has no copy of its ACLs and therefore denies all requests. */
+  uncopiedPrimary?: string;
+};
 
 /** The ACL status of the current connection. Undefined until the server has responded. */
 export const AclContext = createContext<AclStatus | undefined>(undefined);
@@ -16,7 +21,7 @@ const RETRY_MS = 2000;
 
 /**
  * Fetches the ACL status once per `connectionKey` (server and token). Fetches it again if a 403 response shows that ACLs
- * were enabled or that the token no longer exists.
+ * were enabled or that the token no longer exists, and repeatedly while a secondary datacenter has no copy of the ACLs.
  */
 export function useAclStatus(connectionKey: string): AclStatus | undefined {
   const [result, setResult] = useState<{ connectionKey: string; status: AclStatus }>();
@@ -26,14 +31,16 @@ export function useAclStatus(connectionKey: string): AclStatus | undefined {
     let status: AclStatus | undefined;
     const refresh = async () => {
       for (status = undefined; !status && !signal.aborted; ) {
-        status = await fetchAclStatus(signal).catch(() => undefined);
-        if (!status) await sleep(RETRY_MS, signal);
+        const latest = await fetchAclStatus(signal).catch(() => undefined);
+        if (latest && !signal.aborted) setResult({ connectionKey, status: latest });
+        if (latest && !latest.uncopiedPrimary) status = latest;
+        else await sleep(RETRY_MS, signal);
       }
-      if (!signal.aborted) setResult({ connectionKey, status: status! });
     };
     const onForbidden = (event: Event) => {
-      const isTokenGone = (event as CustomEvent<string>).detail.includes("ACL not found");
-      if (status && (!status.isEnabled || (status.token && isTokenGone))) void refresh();
+      const { detail } = event as CustomEvent<string>;
+      const isTokenGone = detail.includes("ACL not found");
+      if (status && (!status.isEnabled || (status.token && isTokenGone) || uncopiedPrimary(detail))) void refresh();
     };
     addEventListener(FORBIDDEN_EVENT, onForbidden);
     void refresh();
@@ -50,7 +57,7 @@ async function fetchAclStatus(signal: AbortSignal): Promise<AclStatus> {
     return { isEnabled: true, token: parseJson<AclObject>(await request(TOKEN_SELF_PATH, { signal })) };
   } catch (error) {
     const status = error instanceof ApiError ? error.status : 0;
-    if (status === 403) return { isEnabled: true };
+    if (status === 403) return { isEnabled: true, uncopiedPrimary: uncopiedPrimary((error as ApiError).message) };
     if ([401, 404, 501].includes(status)) return { isEnabled: false };
     throw error;
   }

@@ -108,7 +108,7 @@ async function send(path: string, options: Options): Promise<ApiResponse> {
     throw new ApiError(timeout?.aborted ? "The server did not respond. Check that it is running and reachable." : describeNetworkError(), 0);
   }
   if (response.status === 403 && path !== TOKEN_SELF_PATH) dispatchEvent(new CustomEvent(FORBIDDEN_EVENT, { detail: text }));
-  if (response.status >= 500) reportFailure(text, !(options.isRead ?? !options.method));
+  if (response.status >= 500) reportFailure(text, !(options.isRead ?? !options.method), path.startsWith("/v1/acl/"));
   const isResult = response.status === options.resultStatus && response.headers.get("Content-Type")?.includes("json");
   if (!response.ok && response.status !== 404 && !isResult) throw new ApiError(describeStatus(response.status, text), response.status);
   const index = Number(response.headers.get("X-Consul-Index") ?? 0);
@@ -149,10 +149,16 @@ function describeNetworkError(): string {
   return `Failed to connect to ${server}. Check that it is running and was started with -cors='${location.origin}'.`;
 }
 
+/** Returns the primary datacenter if `text` is the error of a secondary that has no copy of its ACLs yet. */
+export function uncopiedPrimary(text: string): string | undefined {
+  return /has not copied the ACLs of its primary datacenter (\S+)/.exec(text)?.[1];
+}
+
 function describeStatus(status: number, text: string): string {
   const detail = text.trim().slice(0, 300);
   if (/blocked by agent configuration/.test(detail)) return "The agent's http_config.block_endpoints setting blocks this request.";
   if (status === 429 && !detail) return "Too many requests: the agent's limits.rpc_rate is exceeded. Try again later.";
+  if (status === 403 && uncopiedPrimary(detail)) return detail;
   if (status === 401 || status === 403) {
     return `The server rejected the request: ${detail || "permission denied"}. Set an ACL token with the required permission in the connection settings.`;
   }

@@ -2,7 +2,7 @@
 import type { JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { AclContext, useAclStatus } from "./acl";
-import { type ApiError, parseJson, request, resetLatestIndex, useLatestIndex, usePoll } from "./api";
+import { type ApiError, parseJson, request, resetLatestIndex, uncopiedPrimary, useLatestIndex, usePoll } from "./api";
 import { fetchHealth, fetchLeader, type Health, STATUS_TIMEOUT_MS } from "./cluster-status";
 import { Dialog, Toast } from "./components/dialog";
 import { EmptyState, Notice } from "./components/primitives";
@@ -12,6 +12,7 @@ import { DATACENTER, useOutage } from "./datacenter";
 import { useHasLeader } from "./leader";
 import { navigate, useRoute, viewUrl } from "./router";
 import { currentToken, type Theme, updateSettings, useSettings } from "./settings";
+import { AwaitingFirstCopy, ReplicationBanner, ReplicationProvider } from "./views/acl-replication";
 import { AclView } from "./views/acls";
 import { ConnectionDialog, LoginBar, LogoutButton } from "./views/connection-settings";
 import { ClusterView } from "./views/cluster";
@@ -39,6 +40,7 @@ export function App(): JSX.Element {
   const connectionKey = `${settings.server} ${currentToken()}`;
   useEffect(resetLatestIndex, [connectionKey]);
   const aclStatus = useAclStatus(connectionKey);
+  const awaitedPrimary = aclStatus?.uncopiedPrimary;
   /** The connection whose token may not read `/v1/agent/self`. The Cluster view needs that endpoint, so its link is hidden. */
   const [agentReadDeniedFor, setAgentReadDeniedFor] = useState<string>();
   const views = VIEWS.filter((item) => item.view !== "cluster" || agentReadDeniedFor !== connectionKey);
@@ -48,7 +50,7 @@ export function App(): JSX.Element {
   }, [view, query]);
   useHotkeys(() => setHelpOpen(true));
   return (
-    <>
+    <ReplicationProvider server={settings.server} isEnabled={!outage && aclStatus?.isEnabled === true}>
       <a class="skip" href="#main">Skip to content</a>
       <header class="app-header">
         <a class="brand" href={viewUrl("keys")}><Logo />Lictor</a>
@@ -56,15 +58,16 @@ export function App(): JSX.Element {
           {views.map((item) => <a href={viewUrl(item.view)} aria-current={item.view === view ? "page" : undefined}>{item.name}</a>)}
         </nav>
         <DatacenterSwitch key={`datacenters ${settings.server}`} route={route} />
-        <ConnectionStatus key={connectionKey} onConnect={() => setConnectionOpen(true)} onAgentReadDenied={() => setAgentReadDeniedFor(connectionKey)} />
+        <ConnectionStatus key={`${connectionKey} ${awaitedPrimary}`} onConnect={() => setConnectionOpen(true)} onAgentReadDenied={() => setAgentReadDeniedFor(connectionKey)} />
         {Object.keys(settings.tokens).length > 0 && <LogoutButton />}
         <ThemeToggle theme={settings.theme} />
         <button type="button" class="quiet" aria-label="Keyboard shortcuts" title="Keyboard shortcuts (?)" onClick={() => setHelpOpen(true)}>?</button>
+        {!awaitedPrimary && <ReplicationBanner />}
       </header>
-      {!outage && aclStatus?.isEnabled && !aclStatus.token && <LoginBar />}
+      {!outage && !awaitedPrimary && aclStatus?.isEnabled && !aclStatus.token && <LoginBar />}
       <AclContext.Provider value={aclStatus}>
         <main id="main" key={connectionKey}>
-          {outage ? <DatacenterOutage outage={outage} route={route} /> : (
+          {outage ? <DatacenterOutage outage={outage} route={route} /> : awaitedPrimary ? <AwaitingFirstCopy primary={awaitedPrimary} /> : (
             <>
               {view === "keys" && <KeysView query={query} />}
               {view === "locks" && <LocksView query={query} />}
@@ -79,7 +82,7 @@ export function App(): JSX.Element {
       {isConnectionOpen && <ConnectionDialog onClose={() => setConnectionOpen(false)} />}
       {isHelpOpen && <ShortcutsDialog onClose={() => setHelpOpen(false)} />}
       <Toast />
-    </>
+    </ReplicationProvider>
   );
 }
 
@@ -129,7 +132,7 @@ function ConnectionStatus({ onConnect, onAgentReadDenied }: { onConnect: () => v
         shouldFetch.agent = false;
       } catch (error) {
         // The token may lack `agent:read`, which is not a connection error.
-        shouldFetch.agent = (error as ApiError).status !== 403;
+        shouldFetch.agent = (error as ApiError).status !== 403 || uncopiedPrimary((error as ApiError).message) !== undefined;
         if (!shouldFetch.agent) onAgentReadDenied();
       }
     }

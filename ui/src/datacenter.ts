@@ -28,12 +28,16 @@ function setOutage(value: Outage | undefined): void {
   listeners.forEach((listener) => listener(value));
 }
 
-/** Records an outage if an error response shows one. */
-export function reportFailure(text: string, isWrite: boolean): void {
+/**
+ * Records an outage if an error response shows one. That of an ACL request does not, because a secondary passes ACL writes to its
+ * primary, which may be the datacenter that is unreachable.
+ */
+export function reportFailure(text: string, isWrite: boolean, isAcl: boolean): void {
   if (!DATACENTER) return;
   const isUnknown = text.includes("No path to datacenter");
   hasFailedWrite ||= isWrite;
-  if (isUnknown || text.includes("Remote DC has no server currently reachable")) setOutage({ isUnknown, detail: text.trim(), hasFailedWrite });
+  const isOutage = !isAcl && (isUnknown || text.includes("Remote DC has no server currently reachable"));
+  if (isOutage) setOutage({ isUnknown, detail: text.trim(), hasFailedWrite });
   else if (outage) setOutage({ ...outage, hasFailedWrite });
 }
 

@@ -1,4 +1,4 @@
-// Browser tests of the datacenter switch.
+// Browser tests of the datacenter switch, and of ACL replication between datacenters.
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { after, afterEach, before, beforeEach, test } from "node:test";
@@ -7,6 +7,8 @@ import { freshPage, launch, waitUntil } from "./browser.mjs";
 import { Server } from "./server.mjs";
 
 const SCREENSHOT_DIR = process.env.LICTOR_SHOTS;
+const MANAGEMENT = "11111111-1111-4111-8111-111111111111";
+const REPLICATION = "33333333-3333-4333-8333-333333333333";
 let browser, servers, local, remote, page, errors, requests;
 
 before(async () => {
@@ -30,6 +32,12 @@ const waitForText = (text) => page.getByText(text).first().waitFor();
 const link = (name) => page.getByRole("link", { name, exact: true });
 const button = (name, scope = page) => scope.getByRole("button", { name, exact: true });
 const datacenterSwitch = () => page.getByRole("combobox", { name: "Datacenter" });
+const replicationDetails = () => page.getByRole("region", { name: "ACL replication" });
+
+async function logIn(token) {
+  await page.getByPlaceholder("ACL token").fill(token);
+  await button("Log in").click();
+}
 
 /** Starts `dc1` and `dc2` with one server each. With `tokens`, each has ACLs and its own management token. */
 async function federate(tokens = []) {
@@ -39,6 +47,25 @@ async function federate(tokens = []) {
   await waitUntil(async () => (await local.request("GET", "/v1/status/leader?dc=dc2")).startsWith('"127.'));
   await local.put("app/color", "local blue");
   await remote.put("app/color", "remote red");
+}
+
+/** Starts `dc1` as the primary and `dc2` as its secondary, whose replication token does not exist yet. */
+async function startSecondary() {
+  const acl = (tokens) => `-hcl=acl { enabled = true default_policy = "deny" enable_token_replication = true tokens { ${tokens} } }`;
+  const primary = '-hcl=primary_datacenter = "dc1"';
+  servers.push(...([local] = await Server.startCluster(["near"], [primary, acl(`initial_management = "${MANAGEMENT}"`)], MANAGEMENT)));
+  const flags = ["-datacenter=dc2", local.wanJoinFlag, primary, acl(`replication = "${REPLICATION}"`)];
+  servers.push(...([remote] = await Server.startCluster(["far"], flags, MANAGEMENT)));
+}
+
+/** Creates the replication token, and waits for the first copy. */
+async function allowReplication() {
+  await createToken(local, { SecretID: REPLICATION });
+  await waitUntil(async () => (await remote.put("app/color", "remote red")).trim() === "true");
+}
+
+async function createToken(server, fields) {
+  return JSON.parse(await server.request("PUT", "/v1/acl/token", JSON.stringify({ Policies: [{ Name: "global-management" }], ...fields })));
 }
 
 /** Checks the page's accessibility and width on a desktop and on a phone. */
@@ -169,7 +196,7 @@ test("an unreachable datacenter is one error, and the page returns with its unsa
   await waitForText("local blue");
 });
 
-test("each datacenter has its own token", async () => {
+test("datacenters with separate ACLs each get only their own token", async () => {
   const tokens = ["11111111-1111-4111-8111-111111111111", "22222222-2222-4222-8222-222222222222"];
   await federate(tokens);
   const sent = new Set();
@@ -177,16 +204,12 @@ test("each datacenter has its own token", async () => {
     const token = request.headers()["x-consul-token"];
     if (token) sent.add(`${new URL(request.url()).searchParams.get("dc")} ${token}`);
   });
-  const logIn = async (token) => {
-    await page.getByPlaceholder("ACL token").fill(token);
-    await button("Log in").click();
-  };
   await page.goto(`${local.base}/ui/keys?in=app/`);
   await logIn(tokens[0]);
   await waitForText("local blue");
 
   await datacenterSwitch().selectOption("dc2");
-  await waitForText("Log in with a token of datacenter dc2.");
+  await waitForText("Log in with a token that is valid in datacenter dc2.");
   await logIn(tokens[1]);
   await waitForText("remote red");
   await checkAppearance("logged-in");
@@ -194,4 +217,82 @@ test("each datacenter has its own token", async () => {
 
   await waitForText("local blue");
   assert.deepEqual([...sent], [`null ${tokens[0]}`, `dc2 ${tokens[1]}`]);
+});
+
+test("a secondary says why it denies requests before its first copy, and then continues", async () => {
+  await startSecondary();
+  await page.goto(`${remote.base}/ui/keys?in=app/`);
+  await waitForText("This datacenter has not copied the ACLs of dc1 yet");
+  await replicationDetails().getByText(/failed to copy from the primary datacenter dc1: .*ACL not found/).waitFor();
+  await replicationDetails().getByText(/^at least \d+ s$/).waitFor();
+  assert.equal(await page.getByRole("alert").count(), 1);
+  await checkAppearance("first-copy");
+
+  await page.locator(".connection").click();
+  await page.getByRole("dialog").getByLabel("ACL token").fill(MANAGEMENT);
+  await button("Connect").click();
+  await button("Log out").waitFor();
+  await waitForText("This datacenter has not copied the ACLs of dc1 yet");
+  await allowReplication();
+
+  await waitForText("remote red");
+  await link("Cluster").click();
+  await replicationDetails().getByText("(resolved)").waitFor();
+  assert.equal(await page.getByRole("alert").count(), 0);
+});
+
+test("every view of a secondary shows the lag and the error while replication fails", async () => {
+  await startSecondary();
+  await allowReplication();
+  await page.goto(`${remote.base}/ui/access`);
+  await waitForText("Permissions of anonymous requests");
+  await page.getByText("lictor acl bootstrap").waitFor({ state: "detached" });
+  await logIn(MANAGEMENT);
+  await button("Log out").waitFor();
+  await link("Cluster").click();
+  await replicationDetails().getByText("working").waitFor();
+  assert.match(await replicationDetails().innerText(), /Primary\s+dc1\s+Lag\s+\d+ s/);
+  await checkAppearance("replication-working");
+
+  await local.crash();
+  const banner = page.getByRole("alert").filter({ hasText: "ACL replication from dc1 has stopped" });
+  await banner.getByText(/lag: ([5-9]|\d\d) s/).waitFor();
+  assert.match(await banner.innerText(), /revoked there keep working\.\s+Last error: failed to copy from the primary datacenter dc1/);
+  await replicationDetails().getByText("failing").waitFor();
+  await checkAppearance("replication-stopped");
+  await link("Key/Value").click();
+  await link("app/").waitFor();
+  assert.equal(await banner.count(), 1);
+
+  await Server.restart(servers);
+  await banner.waitFor({ state: "detached" });
+});
+
+test("a conflict of tokens is not reported as a stop of replication", async () => {
+  await startSecondary();
+  await allowReplication();
+  const { SecretID } = await createToken(remote, { Local: true });
+  await createToken(local, { SecretID });
+
+  await page.goto(`${local.base}/ui/keys?dc=dc2`);
+
+  await waitForText("ACL replication from dc1 is incomplete");
+  await waitForText("delete one of them");
+  await checkAppearance("replication-conflict");
+});
+
+test("an ACL write that cannot reach the primary is not an outage of the secondary", async () => {
+  await startSecondary();
+  await allowReplication();
+  await page.goto(`${local.base}/ui/access?kind=policy&new=1&dc=dc2`);
+  await logIn(MANAGEMENT);
+  await button("Save").waitFor();
+  await page.getByLabel("Name", { exact: true }).fill("unsaved");
+  // The real error needs a third datacenter to serve the page.
+  await page.route(/acl\/policy\?/, (route) => route.fulfill({ status: 500, body: "Remote DC has no server currently reachable" }));
+
+  await button("Save").click();
+
+  await page.locator(".side-pane").getByText("Remote DC has no server currently reachable").waitFor();
+  assert.equal(await page.getByLabel("Name", { exact: true }).inputValue(), "unsaved");
 });

@@ -7,6 +7,7 @@ import { Chip, EmptyState, formatTime, Notice, type Tone } from "../components/p
 import { Chart } from "../components/chart";
 import { DATACENTER } from "../datacenter";
 import { useHasLeader } from "../leader";
+import { ReplicationDetails } from "./acl-replication";
 
 type ServerVersion = { ID: string; Node: string; Version: string; Level: number };
 type Versions = { Level: number; Servers: ServerVersion[] };
@@ -95,6 +96,7 @@ function Overview({ sample, samples }: { sample: Sample; samples: Sample[] }): J
       )}
       {health && <Servers health={health} versions={versions} />}
       {peers && <Peers peers={peers} />}
+      <ReplicationDetails />
       <Charts samples={samples} />
     </>
   );

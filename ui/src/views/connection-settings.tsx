@@ -2,6 +2,7 @@
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
 import { isTokenUnknown } from "../acl";
+import { uncopiedPrimary } from "../api";
 import { Field, formatCount, Notice } from "../components/primitives";
 import { ConfirmDialog, Dialog, showToast } from "../components/dialog";
 import { DATACENTER } from "../datacenter";
@@ -41,7 +42,8 @@ export function ConnectionDialog({ onClose }: { onClose: () => void }): JSX.Elem
       const hasLeader = (await response.text()).trim() !== '""';
       const query = new URLSearchParams({ ...(hasLeader ? {} : { stale: "" }), ...(DATACENTER ? { dc: DATACENTER } : {}) });
       const tokenResponse = secret ? await fetch(`${target}/v1/acl/token/self?${query}`, { headers, cache: "no-store" }) : response;
-      if (tokenResponse.status === 403) return setError("ACL token not found. It may have expired or been deleted.");
+      // A secondary datacenter cannot check a token before its first copy of the ACLs.
+      if (tokenResponse.status === 403 && !uncopiedPrimary(await tokenResponse.text())) return setError("ACL token not found. It may have expired or been deleted.");
       if (!response.ok) return setError(`Request failed with HTTP status ${response.status}. Check that the address belongs to a Lictor server.`);
     } catch {
       return setError(`Failed to connect to ${target || "the server"}. Check that it is running and was started with -cors='${location.origin}'.`);
@@ -110,7 +112,7 @@ export function LoginBar(): JSX.Element {
   };
   return (
     <form class="login" onSubmit={submit}>
-      <label for="token">{isUnknown ? "ACL token not found. It may have expired or been deleted." : `ACLs are enabled. Log in with a token${DATACENTER && ` of datacenter ${DATACENTER}`}.`}</label>
+      <label for="token">{isUnknown ? "ACL token not found. It may have expired or been deleted." : `ACLs are enabled. Log in with a token${DATACENTER && ` that is valid in datacenter ${DATACENTER}`}.`}</label>
       <input id="token" type="password" placeholder="ACL token" value={secret} autocomplete="off" onInput={(event) => setSecret(event.currentTarget.value.trim())} />
       <button class="primary" disabled={isBusy || (!secret && !isUnknown)}>{secret || !isUnknown ? "Log in" : "Continue without a token"}</button>
       {isRejected && <Notice tone="bad">ACL token not found. Check that you entered its SecretID correctly.</Notice>}

@@ -2,6 +2,7 @@
 import type { JSX } from "preact";
 import { useContext, useEffect, useState } from "preact/hooks";
 import { AclContext } from "../acl";
+import { ReplicationContext } from "../acl-replication";
 import { errorMessage, parseJson, request } from "../api";
 import { DATACENTER_FLAG } from "../datacenter";
 import type { Link } from "../acl-objects";
@@ -24,6 +25,7 @@ const RULES_MAX = 500;
 /** Shows the permissions of the token with this accessor ID, or of the current token if `accessor` is undefined. */
 export function Permissions({ accessor, canReadPolicies }: { accessor?: string; canReadPolicies: boolean }): JSX.Element {
   const token = useContext(AclContext)?.token;
+  const isSecondary = useContext(ReplicationContext) !== undefined;
   const [tokenRules, setTokenRules] = useState<TokenRules>();
   const [error, setError] = useState<string>();
   useEffect(() => {
@@ -37,7 +39,7 @@ export function Permissions({ accessor, canReadPolicies }: { accessor?: string; 
       <header class="headline">
         <h1>Permissions of {subject}</h1>
         {(accessor || token) && <p class="muted">{!accessor && token?.Description && <>{token.Description}, </>}<code>{accessor ?? token?.AccessorID}</code></p>}
-        {!accessor && !token && <p class="muted">If the ACL system has not been bootstrapped, run <code>lictor acl bootstrap{DATACENTER_FLAG}</code> to create the first token.</p>}
+        {!accessor && !token && !isSecondary && <p class="muted">If the ACL system has not been bootstrapped, run <code>lictor acl bootstrap{DATACENTER_FLAG}</code> to create the first token.</p>}
       </header>
       <PermissionCheck accessor={accessor} canReadPolicies={canReadPolicies} />
       {error && <Notice tone="bad">{error}</Notice>}
