@@ -57,8 +57,8 @@ impl Bench {
 
     fn start_with_acls(&self, binary: &Binary) -> Result<AclServer> {
         let server = Server::start(binary, ServerMode::WithAcls, &self.dir)?;
-        self.create_objects(&server, create_policy_request, POLICIES)?;
-        self.create_objects(&server, create_token_request, TOKENS)?;
+        self.send_numbered(&server, create_policy_request, POLICIES)?;
+        self.send_numbered(&server, create_token_request, TOKENS)?;
         let mut admin = BlockingConnection::open(server.http())?;
         let created_policy = put(&mut admin, "/v1/acl/policy", &worker_policy(0))?;
         let policy = format!(
@@ -85,7 +85,7 @@ impl Bench {
     fn measure_many_tokens(&mut self, server: &Server, policy: &str) -> Result<()> {
         std::thread::sleep(SETTLE_TIME);
         let before = server.resident_bytes()?;
-        self.create_objects(server, create_token_request, TOKENS_MANY - TOKENS)?;
+        self.send_numbered(server, create_token_request, TOKENS_MANY - TOKENS)?;
         std::thread::sleep(SETTLE_TIME);
         let bytes_per_token = (server.resident_bytes()? - before) / count_to_f64(TOKENS_MANY - TOKENS);
         self.record(
@@ -112,7 +112,13 @@ impl Bench {
         Ok(())
     }
 
-    fn create_objects(&self, server: &Server, make: fn(usize) -> Vec<u8>, count: usize) -> Result<()> {
+    /// Sends the requests `make(0)` to `make(count - 1)` from concurrent clients. Each must get status 200.
+    pub(crate) fn send_numbered(
+        &self,
+        server: &Server,
+        make: fn(usize) -> Vec<u8>,
+        count: usize,
+    ) -> Result<()> {
         let all = clients(CLIENTS, |n| Register::new(make, n, CLIENTS, count));
         let once = LoadOptions {
             window: None,

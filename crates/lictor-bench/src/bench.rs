@@ -33,6 +33,8 @@ pub(crate) struct Bench {
     pub(crate) locks: usize,
     /// Number of lightweight client agents in [`Phase::Fleet`].
     pub(crate) agents: usize,
+    /// Number of global ACL tokens in [`Phase::AclReplication`].
+    pub(crate) tokens: usize,
     pub(crate) values: ValueOptions,
     /// ID prefixes of the scenarios to measure. If empty, all scenarios are measured.
     pub(crate) only: Vec<String>,

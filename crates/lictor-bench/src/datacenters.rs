@@ -96,14 +96,14 @@ impl Datacenters {
 }
 
 /// The host of a server, or `None` for loopback, and its ports.
-type Placement<'a> = (Option<&'a Host>, Ports);
+pub(crate) type Placement<'a> = (Option<&'a Host>, Ports);
 
-fn socket_address(host: Option<&Host>, port: u16) -> SocketAddr {
+pub(crate) fn socket_address(host: Option<&Host>, port: u16) -> SocketAddr {
     SocketAddr::from((host.map_or([127, 0, 0, 1].into(), |host| host.address), port))
 }
 
 /// Makes a server run on `host`, and form a cluster with `servers`, of which it is one.
-fn place(options: &mut ServerOptions, host: Option<&Host>, servers: &[Placement<'_>]) {
+pub(crate) fn place(options: &mut ServerOptions, host: Option<&Host>, servers: &[Placement<'_>]) {
     let Some((node, host)) = options.node_config.as_mut().zip(host) else {
         return;
     };

@@ -14,6 +14,7 @@
 //! ```
 
 mod acl;
+mod acl_replication;
 mod bench;
 mod blocking_queries;
 mod child_process;
@@ -102,6 +103,9 @@ struct Options {
     /// Number of lightweight client agents in the fleet-sessions scenario
     #[arg(long, default_value_t = 10_000)]
     agents: usize,
+    /// Number of global ACL tokens in the wan-acl-* scenarios; their titles and targets assume the default
+    #[arg(long, default_value_t = acl_replication::REPLICATED_TOKENS)]
+    tokens: usize,
     #[command(flatten)]
     values: ValueOptions,
     /// Run only the scenarios whose ID starts with this prefix; may be repeated
@@ -133,6 +137,7 @@ impl Options {
             trials: self.trials,
             locks: self.locks,
             agents: self.agents,
+            tokens: self.tokens,
             values: self.values,
             only: self.only,
             results: BTreeMap::new(),

@@ -229,6 +229,8 @@ pub(crate) enum Target {
     Fraction { goal: f64, floor: f64 },
     /// Lictor's value must be at most the bound, independent of the reference's.
     AtMost { goal: f64, floor: f64 },
+    /// The goal is absolute, as in [`Self::AtMost`]. The floor is relative, as in [`Self::AtMostMultiple`].
+    AtMostOrMultiple { goal: f64, floor: f64 },
     /// Lictor's value must be at least the bound, independent of the reference's.
     AtLeast { goal: f64, floor: f64 },
     /// Lictor's ratio to its own control must differ from 1.0 by at most the bound.
@@ -280,6 +282,10 @@ impl Target {
                 Verdict::from(part >= goal, part >= floor)
             }
             Self::AtMost { goal, floor } => Verdict::from(lictor <= goal, lictor <= floor),
+            Self::AtMostOrMultiple { goal, floor } => {
+                let meets_floor = lictor / reference? <= floor;
+                Verdict::from(meets_floor && lictor <= goal, meets_floor)
+            }
             Self::AtLeast { goal, floor } => Verdict::from(lictor >= goal, lictor >= floor),
             Self::Unchanged { goal, floor } => {
                 let deviation = (lictor - 1.0).abs();
@@ -294,7 +300,7 @@ impl Target {
             Self::Multiple { .. } | Self::Fraction { .. } if bound <= 0.0 => "-".to_owned(),
             Self::Multiple { .. } => format!("{bound}x"),
             Self::Fraction { .. } => format!("1/{bound}"),
-            Self::AtMost { .. } => format!("<= {}", metric.format(bound)),
+            Self::AtMost { .. } | Self::AtMostOrMultiple { .. } => format!("<= {}", metric.format(bound)),
             Self::AtMostMultiple { .. } => format!("<= {bound}x"),
             Self::AtLeast { .. } => format!(">= {}", metric.format(bound)),
             Self::Unchanged { .. } => format!("+-{:.0} %", bound * 100.0),
@@ -303,9 +309,13 @@ impl Target {
         | Self::Fraction { goal, floor }
         | Self::AtMost { goal, floor }
         | Self::AtMostMultiple { goal, floor }
+        | Self::AtMostOrMultiple { goal, floor }
         | Self::AtLeast { goal, floor }
         | Self::Unchanged { goal, floor }) = self;
-        (text(goal), text(floor))
+        match self {
+            Self::AtMostOrMultiple { .. } => (text(goal), format!("<= {floor}x")),
+            _ => (text(goal), text(floor)),
+        }
     }
 
     /// Formats the ratio of Lictor's value to the reference's in the notation of this target, such as `3.00x` or
@@ -315,7 +325,10 @@ impl Target {
             (_, None) => "-".to_owned(),
             // A count of failures can be 0.
             (_, Some(reference)) if lictor == 0.0 || reference == 0.0 => "-".to_owned(),
-            (Self::Fraction { .. } | Self::AtMost { .. }, Some(reference)) => {
+            (
+                Self::Fraction { .. } | Self::AtMost { .. } | Self::AtMostOrMultiple { .. },
+                Some(reference),
+            ) => {
                 format!("1/{}", significant_digits(reference / lictor))
             }
             (_, Some(reference)) => format!("{}x", significant_digits(lictor / reference)),
@@ -352,6 +365,22 @@ mod tests {
         assert_eq!(
             Sample::median(&[sample(1.0, 1.0), sample(2.0, 1.0)]).get(Metric::Rate),
             Some(1.5)
+        );
+    }
+
+    #[test]
+    fn absolute_goal_can_have_a_relative_floor() {
+        let target = Target::AtMostOrMultiple {
+            goal: 0.08,
+            floor: 1.0,
+        };
+
+        assert_eq!(target.evaluate(0.05, Some(2.0)), Some(Verdict::Goal));
+        assert_eq!(target.evaluate(1.5, Some(2.0)), Some(Verdict::AboveFloor));
+        assert_eq!(target.evaluate(0.05, Some(0.04)), Some(Verdict::BelowFloor));
+        assert_eq!(
+            target.format(Metric::P50),
+            ("<= 80.0 ms".to_owned(), "<= 1x".to_owned())
         );
     }
 

@@ -11,6 +11,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use serde_json::{Map, Value, json};
 
+use crate::acl_replication::REPLICATED_TOKENS;
 use crate::bench::Bench;
 use crate::cluster::{ATTEMPT_INTERVAL, ATTEMPT_TIMEOUT};
 use crate::etcd;
@@ -37,7 +38,7 @@ impl Bench {
             .parse::<u64>();
         let file_system = output(Command::new("df").arg("--output=fstype").arg(&self.dir));
         let describe = |binary: &Binary| Ok((binary.product.name().to_owned(), describe_binary(binary)?));
-        Ok(json!({
+        let mut environment = json!({
             "date": time::OffsetDateTime::now_utc().date().to_string(),
             "machine": {
                 "cpu": field("/proc/cpuinfo", "model name"),
@@ -57,7 +58,12 @@ impl Bench {
                 "failover_attempt_interval_seconds": ATTEMPT_INTERVAL.as_secs_f64(),
                 "failover_attempt_timeout_seconds": ATTEMPT_TIMEOUT.as_secs_f64(),
             },
-        }))
+        });
+        // The scenarios' titles state the default, so `scripts/performance-page` refuses a run that has this setting.
+        if self.tokens != REPLICATED_TOKENS {
+            environment["settings"]["tokens"] = self.tokens.into();
+        }
+        Ok(environment)
     }
 
     /// Writes `environment` and the results so far to `path`. `is_finished` is false until the run has reached its end.

@@ -60,6 +60,10 @@ impl Bench {
                     Ok(())
                 },
             },
+            Phase::AclReplication => match WanLink::obstacle() {
+                Some(reason) => return self.skip(phase, reason),
+                None => Self::run_acl_replication_phase,
+            },
             Phase::History => Self::run_history_phase,
             Phase::Values => Self::run_values_phase,
             Phase::Watch => Self::run_watch_phase,

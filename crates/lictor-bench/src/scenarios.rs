@@ -7,8 +7,11 @@ use crate::metrics::Metric::{
     self, ControlRatio, Cpu, CpuRatio, DiskPerByte, Failed, IdleCpu, LinkBytes, Memory, P50, P99, P99Ratio,
     Rate, RoundTrips, Sent, Sessions, Time, Worst, Written,
 };
-use crate::metrics::Target::{self, AtLeast, AtMost, AtMostMultiple, Fraction, Multiple, Unchanged};
+use crate::metrics::Target::{
+    self, AtLeast, AtMost, AtMostMultiple, AtMostOrMultiple, Fraction, Multiple, Unchanged,
+};
 use crate::server_process::Product;
+use crate::wan_link::ROUND_TRIP;
 
 /// A group of scenarios that share servers and data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +59,8 @@ pub(crate) enum Phase {
     Datacenters,
     /// Two datacenters in network namespaces, with a round trip of 80 ms between them. Each scenario starts new servers.
     WanLink,
+    /// A primary and a secondary datacenter, as far apart as in [`Self::WanLink`]. Each measurement round starts new servers.
+    AclReplication,
     /// A three-server cluster with one large key. Each measurement round starts a new cluster.
     Disk,
     /// Scenarios on a three-server cluster with one million keys. Each measurement round starts a new
@@ -90,6 +95,7 @@ impl Phase {
             | Self::Failover
             | Self::SingleFaults
             | Self::WanLink
+            | Self::AclReplication
             | Self::Disk
             | Self::ClusterMillion
             | Self::Large
@@ -201,6 +207,10 @@ const CPU_OF_BASELINE: &[(Metric, Target)] = &[(Cpu, at_most_times(1.03, 1.07))]
 const FAILOVER_OF_BASELINE: &[(Metric, Target)] = &[(P50, at_most_times(1.0, 1.1))];
 const CLUSTER_CPU_OF_BASELINE: &[(Metric, Target)] = &[(Cpu, at_most_times(1.05, 1.05))];
 const MEMORY_OF_BASELINE: &[(Metric, Target)] = &[(Memory, at_most_times(1.05, 1.05))];
+const ONE_ROUND_TRIP_OR_REFERENCE: Target = AtMostOrMultiple {
+    goal: ROUND_TRIP.as_secs_f64(),
+    floor: 1.0,
+};
 
 /// All scenarios, in the order of the report.
 pub(crate) static SCENARIOS: &[Scenario] = &[
@@ -796,6 +806,24 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "80 ms apart: local GET, 64 clients, while 5,000 requests aim at a cut datacenter (control: none)",
         Phase::WanLink,
         &[(P99Ratio, at_most(1.1, 1.5))],
+    ),
+    scenario(
+        "wan-acl-delete",
+        "80 ms apart, 50,000 tokens: until the secondary refuses a deleted token",
+        Phase::AclReplication,
+        &[(P50, ONE_ROUND_TRIP_OR_REFERENCE)],
+    ),
+    scenario(
+        "wan-acl-bytes",
+        "80 ms apart, 50,000 tokens: one token is deleted (per change, with background traffic)",
+        Phase::AclReplication,
+        &[(LinkBytes, fraction(100.0, 10.0))],
+    ),
+    scenario(
+        "wan-acl-first-copy",
+        "80 ms apart, 50,000 tokens: first copy to a new secondary",
+        Phase::AclReplication,
+        &[(Time, fraction(5.0, 2.0))],
     ),
     scenario(
         "disk-rewrite",

@@ -32,14 +32,8 @@ const CONNECTIONS_MAX: u32 = 15_000;
 const ETCD_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The lowest Raft timeouts that Consul and Lictor document. They are Lictor's default.
 pub(crate) const TUNED_CONFIG: &str = "performance { raft_multiplier = 1 }";
-const ACL_CONFIG: &str = r#"acl {
- enabled = true
- default_policy = "deny"
- tokens {
-  initial_management = "0b6c7c2e-58a5-4a0c-9f43-0d5a6c1b7e10"
-  default = "0b6c7c2e-58a5-4a0c-9f43-0d5a6c1b7e10"
- }
-}"#;
+/// The secret of the management token in the mode [`ServerMode::WithAcls`].
+pub(crate) const MANAGEMENT_TOKEN: &str = "0b6c7c2e-58a5-4a0c-9f43-0d5a6c1b7e10";
 /// Unit of the CPU times in `/proc/PID/stat` (`USER_HZ`, which is 100 on Linux).
 const CLOCK_TICKS_PER_SECOND: f64 = 100.0;
 
@@ -501,12 +495,25 @@ impl Ports {
     }
 }
 
+fn acl_config() -> String {
+    format!(
+        r#"acl {{
+ enabled = true
+ default_policy = "deny"
+ tokens {{
+  initial_management = "{MANAGEMENT_TOKEN}"
+  default = "{MANAGEMENT_TOKEN}"
+ }}
+}}"#
+    )
+}
+
 /// Returns the options of a server whose data is in `dir`. They are valid for both Lictor and Consul, and include a connection
 /// limit above the benchmark's load.
 fn options(binary: &Binary, mode: ServerMode, dir: &Path, own: Ports, others: &[Ports]) -> ServerOptions {
     let data_dir = dir.join("data");
     let extra = match mode {
-        ServerMode::WithAcls | ServerMode::ClientAgentWithAcls => ACL_CONFIG,
+        ServerMode::WithAcls | ServerMode::ClientAgentWithAcls => &acl_config(),
         ServerMode::TunedMember => TUNED_CONFIG,
         _ => "",
     };
