@@ -31,8 +31,8 @@ pub(crate) struct PrimaryApproval(());
 ///
 /// # Errors
 ///
-/// Returns the primary's error, or 500 if the primary is unreachable or replication has stopped. The text says so if the write has
-/// taken effect, or may have.
+/// Returns the primary's error, or 500 if the primary is unreachable or replication has stopped. The text says so if the write
+/// has taken effect, or may have.
 pub(crate) async fn write(ctx: &RequestContext, primary: &str, body: Bytes) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let node = &ctx.api.node;

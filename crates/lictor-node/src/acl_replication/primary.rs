@@ -14,8 +14,8 @@ use lictor_state::{AclCopy, AclDiff, State, WatchScope};
 use lictor_watch::Topic;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::message_stream::{MessageReader, send};
-use super::{AclReplication, BATCH_BYTES, compute, failure};
+use crate::acl_replication::message_stream::{MessageReader, send};
+use crate::acl_replication::{AclReplication, BATCH_BYTES, compute, failure};
 use crate::read::Consistency;
 
 /// The longest interval between change sets. An empty one tells the secondary that its copy is current.

@@ -18,8 +18,8 @@ use lictor_state::{AclCopy, AclDiff, AclLosses, Outcome, State};
 use prost::Message as _;
 use tokio::sync::watch;
 
-use super::message_stream::{MessageReader, send};
-use super::{AclReplication, BATCH_BYTES, Progress, compute, failure, format_id};
+use crate::acl_replication::message_stream::{MessageReader, send};
+use crate::acl_replication::{AclReplication, BATCH_BYTES, Progress, compute, failure, format_id};
 use crate::clock::unix_time_ns;
 use crate::federation::remote_datacenter::{NO_PATH_MESSAGE, RemoteDatacenter};
 use crate::transport::rpc_kind;
@@ -127,7 +127,7 @@ impl Replicator<'_> {
         hooks.map(|hooks| (hooks.token)()).unwrap_or_default()
     }
 
-    /// Opens a stream and follows it. Returns `Ok` if the stream must be replaced, because the token or the chosen server has changed.
+    /// Opens a stream and follows it. Returns `Ok` if it must be replaced, because the token or the chosen server has changed.
     async fn connect(&mut self, token: &str, barrier: u64) -> Result<()> {
         let state = self.replication.replica.view.load_full();
         let datacenter = self.check_preconditions(token, &state)?;

@@ -10,8 +10,8 @@ use crate::node::{Node, NodeReader};
 
 /// ACL replication.
 impl Node {
-    /// Makes this agent part of a secondary datacenter, which copies its ACLs from the datacenter `name`. Call it once, before the
-    /// agent serves requests.
+    /// Makes this agent part of a secondary datacenter, which copies its ACLs from the datacenter `name`. Call it once, before
+    /// the agent serves requests.
     pub fn set_acl_primary(&self, name: &str) {
         self.replica().acl_primary.get_or_init(|| name.to_owned());
     }

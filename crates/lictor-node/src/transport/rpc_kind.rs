@@ -106,8 +106,8 @@ pub(crate) const WAN_LOOKUP: u16 = 102;
 /// Requests a committed index of another datacenter for a client agent's write. Request: the datacenter's name. Response:
 /// `WritesSinceReply`.
 pub(crate) const WAN_WRITES_SINCE: u16 = 103;
-/// Stream on which a secondary datacenter's leader follows the ACLs of its primary. It sends `AclCopyRequest` messages and receives
-/// `AclCopyReply` messages, each after its length.
+/// Stream on which a secondary datacenter's leader follows the ACLs of its primary. It sends `AclCopyRequest` messages and
+/// receives `AclCopyReply` messages, each after its length.
 pub(crate) const WAN_ACL_COPY: u16 = 104;
 /// Asks the leader about ACL replication. Request: `AclReplicationRequest`. Result: `AclReplicationStatus`.
 pub(crate) const ACL_REPLICATION: u16 = 105;

@@ -94,7 +94,9 @@ fn globals(state: &State) -> Vec<(Bytes, String)> {
 }
 
 fn is_modified(state: &State) -> bool {
-    reloaded(state).acl_source().unwrap().is_modified
+    reloaded(state)
+        .acl_source()
+        .is_some_and(|source| source.is_modified)
 }
 
 fn secrets(state: &State) -> Vec<&str> {

@@ -186,7 +186,7 @@ fn probe(client: &mut Client, token: usize) -> Result<Permissions> {
         (0..KEYS).map(|key| json!({"Resource": "key", "Access": "write", "Segment": key.to_string()}));
     let (target, body) = (
         format!("/v1/internal/acl/authorize?token={}", id("dddddddd", token)),
-        Value::from_iter(checks),
+        checks.collect::<Value>(),
     );
     let response = client.request("POST", &target, &[], body.to_string().as_bytes())?;
     if response.status == 403 {

@@ -244,8 +244,8 @@ pub(crate) async fn token(ctx: RequestContext) -> Result<Reply, ApiError> {
     }
 }
 
-/// Returns the datacenter that writes the token with the accessor ID `id`, if that is another one. An unknown token may be a global
-/// one whose copy has not arrived.
+/// Returns the datacenter that writes the token with the accessor ID `id`, if that is another one. An unknown token may be a
+/// global one whose copy has not arrived.
 fn primary_of<'a>(ctx: &'a RequestContext, id: &[u8]) -> Option<&'a str> {
     let (primary, view) = (ctx.api.node.acl_primary()?, ctx.api.node.view());
     // Users sometimes pass a secret in place of the accessor ID, and a local one must not leave this datacenter.
