@@ -234,12 +234,13 @@ impl Replicator<'_> {
         let state = self.replication.replica.view.load_full();
         let (known, restored_index) = (state.acl_source().cloned(), state.restored_at());
         let is_recorded = known.as_ref() == Some(source) && !state.has_staged_acl_changes();
+        let is_first = self.replication.replica.uncopied_primary(&state).is_some();
         let (diff, conflict) = self.compare(replies, state).await?;
         if self.copy.digest() != end.digest {
             let text = "the objects that have arrived differ from those of the primary, so none was stored";
             return Err(failure(Cause::Other, text));
         }
-        if let Some(error) = self.check_confirmed(known.as_ref(), source, diff.losses()) {
+        if !is_first && let Some(error) = self.check_confirmed(known.as_ref(), source, diff.losses()) {
             self.record_error(error, end.barrier);
             let cluster = source.cluster_id.clone();
             (self.replication).update(|progress| progress.status.unconfirmed_cluster = cluster);
@@ -303,7 +304,6 @@ impl Replicator<'_> {
                 "the ACLs here were copied from another cluster, in datacenter {}",
                 known.datacenter
             ),
-            None if losses == AclLosses::default() => return None,
             None => "this datacenter has ACL objects of its own".to_owned(),
         };
         let text = format!(

@@ -116,6 +116,59 @@ fn datacenter_with_its_own_tokens_becomes_a_secondary_only_once_confirmed() -> R
 }
 
 #[test]
+fn former_primary_keeps_its_revocations_until_confirmed() -> Result<()> {
+    replicated(&[1, 1], |federation| {
+        let token = grant(federation.server(2, 0), "app")?;
+        restart(federation.server_mut(2, 0), r#"primary_datacenter = "dc2""#)?;
+        federation.server_mut(2, 0).await_ready()?;
+        token.delete(federation.server(1, 0))?;
+
+        restart(
+            federation.server_mut(1, 0),
+            &secondary_hcl(MANAGEMENT).replace("dc1", "dc2"),
+        )?;
+
+        await_unconfirmed(federation.server(1, 0), "global tokens: 0, policies: 0, roles: 0")?;
+        expect(
+            &write_key(federation.server(1, 0), &token.secret, "app")?,
+            403,
+            "ACL not found",
+        )
+    })
+}
+
+#[test]
+fn datacenter_with_policies_and_no_tokens_can_confirm_its_primary() -> Result<()> {
+    on_loopback(&[1, 1], |federation| {
+        launch_secondary(
+            federation,
+            "",
+            r#"acl { enabled = true default_policy = "allow" }"#,
+        )?;
+        federation.cluster_mut(2).await_ready()?;
+        expect(
+            &send(
+                federation.server(2, 0),
+                "",
+                "PUT /v1/acl/policy",
+                &json!({"Name": "own"}),
+            )?,
+            200,
+            "",
+        )?;
+
+        restart(
+            federation.server_mut(2, 0),
+            &secondary_hcl(MANAGEMENT).replace("deny", "allow"),
+        )?;
+
+        let cluster = await_unconfirmed(federation.server(2, 0), "policies: 1")?;
+        expect(&confirm(federation.server(2, 0), "", &cluster)?, 200, "true")?;
+        expect(&write_key(federation.server(2, 0), MANAGEMENT, "a")?, 200, "true")
+    })
+}
+
+#[test]
 fn promoted_secondary_keeps_all_tokens_and_serves_the_other_secondaries() -> Result<()> {
     replicated(&[1, 3, 1], |federation| {
         let token = grant(federation.server(2, 0), "app")?;
