@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use lictor_core::{ClusterMembership, Event, ProposeError, ReadWatermark, Role, Timers};
 use lictor_peer::ConnectionBudget;
-use lictor_proto::builtin_acl::{MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID};
 use lictor_proto::v1::MemberSettings;
 use lictor_proto::{LogIndex, RaftId, Term};
 use lictor_raft::{Input, LogPosition};
@@ -199,12 +198,7 @@ impl Replica {
     /// denied, because the primary's anonymous token may have rules that deny it.
     pub(crate) fn uncopied_primary(&self, state: &State) -> Option<&str> {
         let primary = self.acl_primary.get()?;
-        // A datacenter with objects of its own keeps using them, so that an operator can confirm their replacement.
-        let is_empty = state.has_no_acl_data()
-            && state.acl_roles().next().is_none()
-            && (state.acl_policies())
-                .all(|policy| policy.id == MANAGEMENT_POLICY_ID[..] || policy.id == READ_ONLY_POLICY_ID[..]);
-        is_empty.then_some(primary)
+        state.has_no_acl_data().then_some(primary)
     }
 
     /// Returns whether this is a server of a secondary datacenter that has copied ACLs.

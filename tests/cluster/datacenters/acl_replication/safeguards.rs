@@ -138,41 +138,10 @@ fn former_primary_keeps_its_revocations_until_confirmed() -> Result<()> {
 }
 
 #[test]
-fn datacenter_with_policies_and_no_tokens_can_confirm_its_primary() -> Result<()> {
-    on_loopback(&[1, 1], |federation| {
-        launch_secondary(
-            federation,
-            "",
-            r#"acl { enabled = true default_policy = "allow" }"#,
-        )?;
-        federation.cluster_mut(2).await_ready()?;
-        expect(
-            &send(
-                federation.server(2, 0),
-                "",
-                "PUT /v1/acl/policy",
-                &json!({"Name": "own"}),
-            )?,
-            200,
-            "",
-        )?;
-
-        restart(
-            federation.server_mut(2, 0),
-            &secondary_hcl(MANAGEMENT).replace("deny", "allow"),
-        )?;
-
-        let cluster = await_unconfirmed(federation.server(2, 0), "policies: 1")?;
-        expect(&confirm(federation.server(2, 0), "", &cluster)?, 200, "true")?;
-        expect(&write_key(federation.server(2, 0), MANAGEMENT, "a")?, 200, "true")
-    })
-}
-
-#[test]
 fn promoted_secondary_keeps_all_tokens_and_serves_the_other_secondaries() -> Result<()> {
     replicated(&[1, 3, 1], |federation| {
         let token = grant(federation.server(2, 0), "app")?;
-        await_copy(federation.server(1, 0), federation.server(3, 0))?;
+        await_write(federation.server(3, 0), &token.secret, "app", 200, "true")?;
         federation.server_mut(1, 0).kill()?;
 
         for number in 0..3 {
