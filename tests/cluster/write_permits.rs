@@ -133,6 +133,7 @@ POST /v1/acl/login {"AuthMethod":"missing"}
 POST /v1/acl/logout
 POST /v1/acl/oidc/auth-url {"AuthMethod":"missing"}
 POST /v1/acl/oidc/callback {"AuthMethod":"missing"}
+PUT /v1/acl/replication/confirm/$ID
 PUT /v1/acl/token {}
 PUT /v1/acl/token/$ID {}
 PUT /v1/acl/token/$ID/clone {}

@@ -57,8 +57,8 @@ impl NodeReader {
     ///
     /// # Errors
     ///
-    /// Returns [`ProposeError::NoLeader`] if no leader responds before the timeout, and [`ProposeError::Refused`] if the leader is
-    /// not configured as a secondary.
+    /// Returns [`ProposeError::NoLeader`] if no leader responds before the timeout, and [`ProposeError::Refused`] if the leader
+    /// is not configured as a secondary.
     pub async fn acl_replication_status(&self) -> Result<AclReplicationStatus, ProposeError> {
         let request = AclReplicationRequest::default();
         self.subsystems().acl_replication.ask_leader(&request).await

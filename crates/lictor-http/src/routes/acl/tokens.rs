@@ -528,7 +528,7 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
     store_token(&ctx, &permit, row, write).await
 }
 
-/// Refuses a global token with an ID of a local one. The primary would accept it, and learn the secret, but it could not be copied.
+/// Refuses a global token with an ID of a local one. The primary would accept it, but it could never be copied here.
 fn check_not_local(ctx: &RequestContext, request: &TokenRequest) -> Result<(), ApiError> {
     let view = ctx.api.node.view();
     let accessor = Uuid::try_parse(&request.accessor).ok();
