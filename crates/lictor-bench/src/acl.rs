@@ -9,8 +9,8 @@ use crate::client_scripts::{Get, List, Put, Register};
 use crate::http_client::{BlockingConnection, add_token, request};
 use crate::load_generator::{LoadOptions, run_load};
 use crate::metrics::{Metric, Sample, count_to_f64};
+use crate::phase::Phase;
 use crate::scenario_runner::{CLIENTS, LIST, SETTLE_TIME, SMALL, Scripts, clients, percentiles};
-use crate::scenarios::Phase;
 use crate::server_process::{Binary, Product, Server, ServerMode};
 
 const POLICIES: usize = 1_000;

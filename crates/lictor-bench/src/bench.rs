@@ -11,8 +11,9 @@ use crate::child_process::is_interrupted;
 use crate::large_values::ValueOptions;
 use crate::load_generator::LoadOptions;
 use crate::metrics::Sample;
+use crate::phase::Phase;
 use crate::scenario_runner::PAUSE;
-use crate::scenarios::{Phase, SCENARIOS, Scenario};
+use crate::scenarios::{SCENARIOS, Scenario};
 use crate::server_process::{Binary, Product};
 
 /// The settings and results of a benchmark run.

@@ -15,8 +15,8 @@ use crate::http_client::{Connection, request};
 use crate::list_watchers::{KEYS, RemoteWatchers};
 use crate::load_generator::{Endpoints, run_load};
 use crate::metrics::{Metric, Sample, count_to_f64};
+use crate::phase::Phase;
 use crate::scenario_runner::{CLIENTS, SETTLE_TIME, SMALL, Scripts, clients};
-use crate::scenarios::Phase;
 use crate::server_process::{Binary, Ports, Server, ServerMode};
 use crate::wan_link::{Host, ROUND_TRIP, WanLink};
 

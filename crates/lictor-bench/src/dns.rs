@@ -10,8 +10,8 @@ use crate::bench::Bench;
 use crate::http_client::{BlockingConnection, request};
 use crate::load_generator::{Endpoints, MeasurementWindow, sample};
 use crate::metrics::{Metric, Sample};
+use crate::phase::Phase;
 use crate::scenario_runner::{CLIENTS, percentiles};
-use crate::scenarios::Phase;
 use crate::server_process::{Binary, Server, ServerMode};
 
 /// The question for the A records of `web.service.consul`.

@@ -13,8 +13,8 @@ use crate::client_scripts::{KeyRange, Register, Rng, VALUE_BYTES};
 use crate::http_client::{BlockingConnection, Response, request};
 use crate::load_generator::{LoadOptions, run_load};
 use crate::metrics::{Metric, Sample, count_to_f64};
+use crate::phase::Phase;
 use crate::scenario_runner::{CLIENTS, SETTLE_TIME, clients};
-use crate::scenarios::Phase;
 use crate::server_process::{Binary, Server, ServerMode};
 
 const AGENTS: usize = 10;

@@ -34,6 +34,7 @@ mod list_watchers;
 mod load_generator;
 mod lock_handoff;
 mod metrics;
+mod phase;
 mod report;
 mod results_file;
 mod scenario_runner;

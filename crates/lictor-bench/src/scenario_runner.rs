@@ -14,7 +14,7 @@ use crate::http_client::{BlockingConnection, request};
 use crate::load_generator::{Endpoints, LoadOptions, run_load};
 use crate::lock_handoff::{self, KvQueuedLock};
 use crate::metrics::{Metric, Sample, count_to_f64};
-use crate::scenarios::Phase;
+use crate::phase::Phase;
 use crate::server_process::{Binary, Product, Server, ServerMode};
 use crate::wan_link::WanLink;
 use crate::workloads::{Workload, create_sessions};
