@@ -249,7 +249,8 @@ impl<R: LogReader> Server<R> {
     /// event arrives first.
     pub fn next_deadline(&self) -> Option<Duration> {
         // A server without peers needs no ticks.
-        let tick = (!self.raft.is_only_member()).then_some(self.next_tick);
+        let idle_ticks = u32::try_from(self.raft.ticks_until_due() - 1).unwrap_or(0);
+        let tick = (!self.raft.is_only_member()).then_some(self.next_tick + self.tick * idle_ticks);
         let stop = self.stopping_since.map(|since| since + SHUTDOWN_TIMEOUT);
         let all = [
             tick,
@@ -284,11 +285,19 @@ impl<R: LogReader> Server<R> {
         MonoTime::from_elapsed(self.now)
     }
 
+    /// Delivers the ticks that have elapsed since the last step.
     fn tick(&mut self) {
-        self.step_raft(Input::Tick);
-        // Missed ticks are not replayed: a stalled leader must not mistake its own stall for unresponsive
+        for _ in 0..self.raft.ticks_until_due() {
+            if self.now >= self.next_tick {
+                self.step_raft(Input::Tick);
+                self.next_tick += self.tick;
+            }
+        }
+        // The ticks after the one that was due are dropped: a stalled leader must not mistake its own stall for unresponsive
         // followers.
-        self.next_tick = self.now + self.tick;
+        if self.now >= self.next_tick {
+            self.next_tick = self.now + self.tick;
+        }
         if let Some(snapshot_id) = self.pins.find_expired(self.now) {
             self.handle_event(Event::SnapshotFetchFinished(snapshot_id, false));
         }

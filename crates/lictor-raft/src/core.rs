@@ -99,6 +99,8 @@ use snapshots::SnapshotTransfers;
 /// A member that cannot campaign considers its leader lost after this many maximum election timeouts without
 /// contact.
 const LEADER_LOST_TIMEOUTS: usize = 2;
+/// The ticks after which a heartbeat counts as late. One allows for the phase of the leader's ticks, and one for jitter.
+const HEARTBEAT_SLACK_TICKS: usize = 2;
 
 /// The Raft state machine of one member. Performs no I/O except log reads. Owned by the Raft thread.
 pub struct Core<R: LogReader> {
@@ -329,6 +331,26 @@ impl<R: LogReader> Core<R> {
     /// needs no timer ticks, because it has no heartbeats to send.
     pub fn is_only_member(&self) -> bool {
         self.is_sole_voter() && self.raw.raft.prs().iter().nth(1).is_none()
+    }
+
+    /// Returns the number of ticks up to the next one that has work, which is at least 1. The caller may sleep until then.
+    ///
+    /// It must deliver the ticks that have elapsed *before* any other input. Otherwise they would count towards the time after
+    /// a heartbeat, and this member could vote while the leader still holds its lease.
+    pub fn ticks_until_due(&self) -> usize {
+        let raft = &self.raw.raft;
+        let idle_ticks = match raft.state {
+            // A stalled write must be noticed in time.
+            _ if !self.pending_writes.is_empty() => 0,
+            StateRole::Leader => self.ticks_until_heartbeat(),
+            // A follower sleeps until a heartbeat is late, and not for its whole election timeout. After a pause of its process,
+            // the elapsed ticks would otherwise start an election ahead of the heartbeats that wait in its sockets.
+            StateRole::Follower if raft.leader_id != INVALID_ID => {
+                (self.config.heartbeat_ticks + HEARTBEAT_SLACK_TICKS).saturating_sub(raft.election_elapsed)
+            }
+            _ => 0,
+        };
+        idle_ticks.max(1)
     }
 
     /// Returns `true` while this leader is transferring leadership. Proposals are rejected until the transfer

@@ -566,3 +566,60 @@ fn only_a_leader_with_acls_enabled_checks_acls_and_one_check_runs_at_a_time() {
     pair.advance(2000);
     assert_eq!(pair.held.len(), 2);
 }
+
+impl Pair {
+    /// Steps a server only at its own deadlines, until `end`. Returns the number of steps.
+    fn sleep_and_step(&mut self, servers: &[usize], end: Duration) -> [usize; 2] {
+        let mut steps = [0; 2];
+        loop {
+            let deadlines = servers
+                .iter()
+                .filter_map(|&at| Some((self.servers[at].0.next_deadline()?, at)));
+            let Some((deadline, at)) = deadlines.min().filter(|(deadline, _)| *deadline <= end) else {
+                self.now = end;
+                return steps;
+            };
+            (self.now, steps[at]) = (deadline.max(self.now), steps[at] + 1);
+            self.deliver(at, Event::TimerDue);
+        }
+    }
+
+    fn follower_has_leader(&self) -> bool {
+        self.servers[1].0.raft.status().leader.is_some()
+    }
+}
+
+#[test]
+fn idle_leader_wakes_only_for_heartbeats_and_its_follower_never() {
+    let mut pair = Pair::elected(0, hold_nothing);
+
+    let steps = pair.sleep_and_step(&[0, 1], pair.now + 300 * TICK);
+
+    assert_eq!(steps, [100, 0]);
+    assert!(pair.leader().raft.status().is_leader && pair.follower_has_leader());
+}
+
+#[test]
+fn sleeping_follower_waits_the_full_timeout_after_each_heartbeat() {
+    let mut pair = Pair::elected(0, hold_nothing);
+    pair.sleep_and_step(&[0, 1], pair.now + 30 * TICK);
+    let heartbeat = pair.leader().next_deadline().unwrap();
+    pair.sleep_and_step(&[0, 1], heartbeat);
+
+    // The follower hears no more, and its election timeout is 29 ticks.
+    pair.should_hold = |_| true;
+    pair.sleep_and_step(&[1], heartbeat + 28 * TICK);
+    assert!(pair.follower_has_leader());
+    pair.sleep_and_step(&[1], heartbeat + 29 * TICK);
+    assert!(!pair.follower_has_leader());
+}
+
+#[test]
+fn paused_follower_starts_no_election_ahead_of_the_heartbeats_that_wait_for_it() {
+    let mut pair = Pair::elected(0, hold_nothing);
+
+    pair.now += 1000 * TICK;
+    pair.deliver(1, Event::TimerDue);
+
+    assert!(pair.follower_has_leader());
+}

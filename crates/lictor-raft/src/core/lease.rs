@@ -31,6 +31,8 @@
 //!    every write acknowledged earlier. Test: `new_leader_has_no_lease_before_its_no_op_is_applied`.
 //! 6. The lease is a deadline, not a flag, so a leader that resumes after a pause finds it expired. Test:
 //!    `paused_leader_resumes_without_a_lease`.
+//! 7. An idle voter sleeps through ticks, and counts them before it handles a message ([`Core::ticks_until_due`]). Test in
+//!    `lictor-core`: `sleeping_follower_waits_the_full_timeout_after_each_heartbeat`.
 
 use std::collections::VecDeque;
 
@@ -123,6 +125,10 @@ impl<R: LogReader> Core<R> {
         if self.is_leader() && self.lease.ticks >= self.config.heartbeat_ticks {
             self.send_heartbeats();
         }
+    }
+
+    pub(super) fn ticks_until_heartbeat(&self) -> usize {
+        self.config.heartbeat_ticks.saturating_sub(self.lease.ticks)
     }
 
     /// Sends heartbeats to all members. Where raft-rs allows it, they are sent as a ReadIndex request, whose
