@@ -264,3 +264,44 @@ fn query_on_empty_prefix_wakes_on_other_writes() -> Result<()> {
     ensure!(response.status == 404 && response.index()? > index);
     Ok(())
 }
+
+/// No load on the machine can shorten a delay, so this bounds only the fastest response to the younger watcher.
+#[test]
+fn oldest_watcher_of_a_released_or_deleted_lock_gets_a_head_start() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return lictor_tests::skip("Consul wakes all watchers at once");
+    }
+    let server = Server::start()?;
+    let (session, mut client) = (server.create_session("{}")?, server.client());
+    for (method, target) in [
+        ("PUT", format!("/v1/kv/lock?release={session}")),
+        ("DELETE", "/v1/kv/lock".to_owned()),
+    ] {
+        for _ in 0..20 {
+            ensure!(
+                client
+                    .put(&format!("/v1/kv/lock?acquire={session}"), "")?
+                    .is_true()
+            );
+            let query = format!("/v1/kv/lock?index={}", client.get("/v1/kv/lock")?.index()?);
+            server.await_waiting_requests(0)?;
+            let oldest = server.spawn_get(query.clone());
+            server.await_waiting_requests(1)?;
+            let mut younger = server.send_get(&query)?;
+            server.await_waiting_requests(2)?;
+
+            let released = Instant::now();
+            ensure!(client.request(method, &target, &[], b"")?.is_true());
+            let response = exchange(&mut younger, b"")?;
+
+            let took = released.elapsed();
+            ensure!(
+                took >= Duration::from_millis(4),
+                "the younger watcher responded after {took:?}"
+            );
+            assert_eq!(response.text(), join_query(oldest)?.text());
+            ensure!(!response.text().contains(&session));
+        }
+    }
+    Ok(())
+}

@@ -32,9 +32,10 @@
 //! (`change_before_the_wait_completes_it_immediately`). Unconsumed signals coalesce, because the next read
 //! sees all of their changes (`changes_before_the_waiter_runs_are_coalesced`).
 //!
-//! Lock order: a table, then a slot. Wakers are never invoked or dropped under either lock, because that may
+//! Lock order: the head starts, a table, then a slot. Wakers are never invoked or dropped under either lock, because that may
 //! drop the task that owns a waiter, which locks the table.
 
+mod head_start;
 mod notifier_thread;
 #[cfg(test)]
 mod tests;
@@ -46,12 +47,14 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use bytes::Bytes;
 use lictor_state::{Dirty, WatchScope};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
+use self::head_start::HeadStarts;
 use self::notifier_thread::Notifier;
 use self::waiter_signal::Slot;
 use self::waiter_table::{Registration, Span, WaiterTable, Wakers};
@@ -127,6 +130,7 @@ impl TableId {
 #[derive(Debug)]
 struct Shared {
     tables: Box<[Mutex<WaiterTable>]>,
+    head_starts: Mutex<HeadStarts>,
     waiters: AtomicUsize,
     max_waiters: usize,
     woken: AtomicU64,
@@ -164,6 +168,7 @@ impl Registry {
     pub fn without_thread(max_waiters: usize) -> Self {
         let shared = Arc::new(Shared {
             tables: TableId::all().map(|_| Mutex::default()).collect(),
+            head_starts: Mutex::default(),
             waiters: AtomicUsize::new(0),
             max_waiters,
             woken: AtomicU64::new(0),
@@ -189,10 +194,10 @@ impl Registry {
                 shared.rejected.fetch_add(1, Ordering::Relaxed);
                 TooManyWaiters
             })?;
-        shared.registered.fetch_add(1, Ordering::Relaxed);
+        let sequence = shared.registered.fetch_add(1, Ordering::Relaxed);
         let mut waiter = Waiter {
             shared: Arc::clone(shared),
-            slot: Arc::default(),
+            slot: Arc::new(Slot::new(sequence)),
             registrations: SmallVec::new(),
         };
         for topic in topics {
@@ -233,6 +238,25 @@ impl Registry {
                 }
             }
         }
+    }
+
+    /// Decides whether `waiter` may report that the lock on its first topic was released at `index`. The oldest waiter of the key
+    /// may, and gets `None`. The others get a time less than 5 ms after `now`, until which they should wait for the next change
+    /// instead. They are woken at that time.
+    pub fn yield_to_oldest(&self, waiter: &Waiter, index: u64, now: Instant) -> Option<Instant> {
+        let (id, registration) = waiter
+            .registrations
+            .first()
+            .filter(|_| self.notifier.has_thread())?;
+        let oldest = || self.shared.table(*id).lock().oldest(registration);
+        let release = (&registration.key, index);
+        let (until, needs_timer) =
+            (self.shared.head_starts.lock()).join(release, waiter.slot.sequence, now, oldest)?;
+        if needs_timer {
+            self.notifier
+                .enqueue_at(until, *id, Span::Exact(Bytes::copy_from_slice(&registration.key)));
+        }
+        Some(until)
     }
 
     /// Returns the number of currently registered waiters.

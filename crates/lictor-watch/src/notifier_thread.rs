@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
+use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 
@@ -38,6 +39,8 @@ struct WorkQueue {
 #[derive(Debug, Default)]
 struct PendingWork {
     spans: BTreeSet<(TableId, Span)>,
+    /// The spans to wake at a later time, one for each head start.
+    timed: BTreeSet<(Instant, TableId, Span)>,
     stop: bool,
 }
 
@@ -58,6 +61,16 @@ impl Notifier {
         Ok(())
     }
 
+    pub(super) fn has_thread(&self) -> bool {
+        self.thread.is_some()
+    }
+
+    /// Makes the thread wake the waiters in `span` at the time `at`.
+    pub(super) fn enqueue_at(&self, at: Instant, id: TableId, span: Span) {
+        self.queue.work.lock().timed.insert((at, id, span));
+        self.queue.work_available.notify_one();
+    }
+
     pub(super) fn enqueue(&self, id: TableId, span: Span) {
         let mut work = self.queue.work.lock();
         if self.thread.is_some() && work.spans.len() < PENDING_SPANS_MAX {
@@ -68,6 +81,17 @@ impl Notifier {
             drop(work);
             wake_span(&self.shared, id, &span);
         }
+    }
+}
+
+impl PendingWork {
+    /// Moves the timed spans that are due to the others, and returns the time of the next.
+    fn take_due(&mut self) -> Option<Instant> {
+        while self.timed.first()?.0 <= Instant::now() {
+            self.spans
+                .extend(self.timed.pop_first().map(|(_, id, span)| (id, span)));
+        }
+        self.timed.first().map(|(at, ..)| *at)
     }
 }
 
@@ -94,8 +118,12 @@ fn run(shared: &Shared, queue: &WorkQueue) {
     loop {
         let spans = {
             let mut work = queue.work.lock();
-            while work.spans.is_empty() && !work.stop {
-                queue.work_available.wait(&mut work);
+            loop {
+                match work.take_due() {
+                    _ if !work.spans.is_empty() || work.stop => break,
+                    Some(at) => _ = queue.work_available.wait_until(&mut work, at),
+                    None => queue.work_available.wait(&mut work),
+                }
             }
             std::mem::take(&mut work.spans)
         };

@@ -54,6 +54,64 @@ impl Wake for WakeCounter {
 }
 
 #[test]
+fn only_the_oldest_waiter_of_a_released_lock_goes_ahead() {
+    let (registry, now) = (registry(), Instant::now());
+    let register = |key: &str| registry.register(&[Topic::Key(key.as_bytes())]).unwrap();
+    let (other, gone, oldest) = (register("other"), register("lock"), register("lock"));
+    drop(gone);
+    // It takes the first position in the key's list.
+    let younger = register("lock");
+    let until = Some(now + Duration::from_micros(4900));
+
+    assert_eq!(registry.yield_to_oldest(&younger, 7, now), until);
+    assert_eq!(
+        [&oldest, &other].map(|waiter| registry.yield_to_oldest(waiter, 7, now)),
+        [None; 2]
+    );
+
+    drop((oldest, younger));
+    let late = register("lock");
+    assert_eq!(
+        registry.yield_to_oldest(&late, 7, now + Duration::from_millis(3)),
+        until
+    );
+    assert_eq!(
+        registry.yield_to_oldest(&late, 9, now + Duration::from_millis(3)),
+        None
+    );
+    assert_eq!(
+        registry.yield_to_oldest(&late, 7, now + Duration::from_millis(5)),
+        None
+    );
+}
+
+#[test]
+fn waiter_that_yields_is_woken_when_the_head_start_ends() {
+    let registry = registry();
+    let [_oldest, mut younger] = [(); 2].map(|()| registry.register(&[Topic::Key(b"lock")]).unwrap());
+
+    let until = registry.yield_to_oldest(&younger, 7, Instant::now()).unwrap();
+
+    wait_until("the waiter is woken", || is_woken(&mut younger));
+    assert!(Instant::now() >= until);
+}
+
+#[test]
+fn head_starts_are_bounded() {
+    let (registry, now) = (registry(), Instant::now());
+    let [_oldest, younger] = [(); 2].map(|()| registry.register(&[Topic::Key(b"lock")]).unwrap());
+
+    let delayed = (0..1000).filter(|index| registry.yield_to_oldest(&younger, *index, now).is_some());
+
+    assert_eq!(delayed.count(), 128);
+    assert!(
+        registry
+            .yield_to_oldest(&younger, 1000, now + Duration::from_secs(1))
+            .is_some()
+    );
+}
+
+#[test]
 fn key_change_wakes_only_waiters_on_that_key() {
     let registry = registry();
     let mut matching = registry.register(&[Topic::Key(b"a/b")]).unwrap();

@@ -6,8 +6,10 @@ use parking_lot::Mutex;
 
 /// The change flag of one blocking query: set when watched data changes, and cleared when the query polls it.
 /// Shared by the query and the tables in which it is registered.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Slot {
+    /// The number of queries that have registered before this one.
+    pub(super) sequence: u64,
     inner: Mutex<Inner>,
 }
 
@@ -28,6 +30,13 @@ pub(super) enum SignalOutcome {
 }
 
 impl Slot {
+    pub(super) fn new(sequence: u64) -> Self {
+        Self {
+            sequence,
+            inner: Mutex::default(),
+        }
+    }
+
     pub(super) fn signal(&self) -> SignalOutcome {
         let mut inner = self.inner.lock();
         if inner.signalled {

@@ -22,7 +22,7 @@ pub(super) struct WaiterTable {
 #[derive(Debug)]
 pub(super) struct Registration {
     /// The watched key, shared with the table and with all other waiters on that key.
-    key: Arc<[u8]>,
+    pub(super) key: Arc<[u8]>,
     position: usize,
 }
 
@@ -85,6 +85,15 @@ impl WaiterTable {
         };
         if empty {
             self.lists.remove(&registration.key);
+        }
+    }
+
+    /// Returns the lowest sequence number among the waiters on the key of `registration`.
+    pub(super) fn oldest(&self, registration: &Registration) -> u64 {
+        match self.lists.get(&registration.key) {
+            Some(WaiterList::One(slot)) => slot.sequence,
+            Some(WaiterList::Many(slots)) => slots.iter().map(|(_, slot)| slot.sequence).min().unwrap_or(0),
+            None => 0,
         }
     }
 

@@ -13,7 +13,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hyper::header::HeaderValue;
 use lictor_node::{Consistency, ReadError, ReadMeta, Topic, Waiter};
@@ -89,6 +89,11 @@ pub(crate) trait View {
     /// object appears, even if the table's index advances.
     fn is_missing(&self, _state: &State) -> bool {
         false
+    }
+
+    /// Returns whether the queried key is locked, or `None` if it is missing, was never locked, or the query is of another kind.
+    fn is_locked(&self, _state: &State) -> Option<bool> {
+        None
     }
 }
 
@@ -261,6 +266,10 @@ async fn block(
     };
     loop {
         if let Some(due) = seen.evaluate(ctx, options.consistency, view, &wait) {
+            if due.is_changed && !ctx.is_stream() && seen.is_released(view, &due.state) {
+                // Box this future to keep a sleeping query small.
+                return Box::pin(yield_to_oldest(ctx, options, view, (seen, wait), due)).await;
+            }
             return Ok(due);
         }
         wait.sleep(ctx, options.wait).await;
@@ -276,6 +285,28 @@ async fn block(
         }
         ctx.authz().refresh()?;
     }
+}
+
+/// Delays the news that a lock is free, unless this is the key's oldest query. The client of that one then acquires the lock
+/// without competition, and this query returns the new holder. Returns the latest state after at most 5 ms.
+async fn yield_to_oldest(
+    ctx: &RequestContext,
+    options: &ReadOptions,
+    view: &impl View,
+    (seen, mut wait): (Seen, Wait),
+    mut due: Due,
+) -> Result<Due, ApiError> {
+    let (watches, mut deadline) = (ctx.api.node.watches(), None);
+    while seen.is_released(view, &due.state)
+        && let Some(until) = watches.yield_to_oldest(&wait.waiter, view.changed_at(&due.state), Instant::now())
+        // A further release does not extend the delay.
+        && (Instant::now()..(ctx.arrived + options.wait).into_std()).contains(deadline.get_or_insert(until))
+    {
+        wait.waiter.changed().await;
+        ctx.authz().refresh()?;
+        due.state = Arc::clone(&ctx.api.node.view());
+    }
+    Ok(due)
 }
 
 /// Serves a blocking query on data of this agent that is outside the state store, such as user events.
@@ -400,6 +431,8 @@ struct Seen {
     replaced_at: LogIndex,
     /// Whether the queried object was missing at the previous evaluation.
     was_missing: bool,
+    /// Whether the queried key was locked when the query last went to sleep.
+    was_locked: bool,
     /// Whether the query responds when its token may read more or fewer rows. Consul's queries do not.
     follows_permissions: bool,
 }
@@ -410,6 +443,7 @@ impl Seen {
             cursor,
             replaced_at,
             was_missing: false,
+            was_locked: false,
             follows_permissions: false,
         }
     }
@@ -428,6 +462,7 @@ impl Seen {
             self.is_foreign(ctx, consistency, view, &state, index) || state.replaced_at() != self.replaced_at;
         let is_changed = is_foreign || self.is_outdated(view, &state, index) || view.is_rejected(&state);
         if !is_changed && !wait.is_over(ctx) {
+            self.was_locked = view.is_locked(&state) == Some(true);
             return None;
         }
         let has_base = view.kind() == ViewKind::Changes && !is_foreign;
@@ -438,6 +473,12 @@ impl Seen {
             is_changed,
             is_woken: is_changed && wait.timer.is_some(),
         })
+    }
+
+    /// Returns whether the queried key is a lock that its holder has released or deleted.
+    fn is_released(&self, view: &impl View, state: &State) -> bool {
+        view.is_locked(state)
+            .map_or(self.was_locked, |is_locked| !is_locked)
     }
 
     /// Returns whether the client's result is from another history than `state`, so that their indexes cannot

@@ -258,6 +258,14 @@ impl View for KvView<'_> {
             && self.history_read().is_none()
     }
 
+    fn is_locked(&self, state: &State) -> Option<bool> {
+        let is_current_key = matches!(self.mode, ReadMode::Single { .. })
+            && self.history_read().is_none()
+            && self.kind() == ViewKind::Consul;
+        let row = is_current_key.then(|| state.kv_get(self.key))??;
+        (row.lock_index() > 0).then(|| row.session().is_some())
+    }
+
     fn visibility_digest(&self, reader: &RequestAuthorizer) -> u64 {
         reader.visibility_digest(Some(&[match self.mode {
             ReadMode::Single { .. } => KeySelector::Key(self.key),
