@@ -3,22 +3,34 @@
 //! Requests for the same value share one read, and reads start in the order of their arrival. A response waits for
 //! one value at a time, so a long list does not starve the reads of single keys. A corrupt value is fetched from
 //! another server.
+//!
+//! Waking a thread costs more than a read from the page cache. While reads are that fast, a thread therefore does one after the
+//! other. A slow disk gets a thread for each read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lictor_node::NodeReader;
 use lictor_state::{CachePolicy, KvRow, LargeValue, ValueBytes, ValueError, ValueStub};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// Maximum size of the values that are being read, or have been read but not yet encoded.
 const IN_FLIGHT_MAX_BYTES: u32 = 64 * 1024 * 1024;
 /// Maximum number of concurrent reads, and so of blocking threads.
-const READS_MAX: u32 = 32;
+const READS_MAX: usize = 32;
+/// The least size that a value counts for. It bounds the queue, also if the requests are cancelled while the disk stalls.
+const WEIGHT_MIN_BYTES: u32 = 16 * 1024;
+/// A read that takes longer has probably waited for the disk.
+const FAST_READ_MAX: Duration = Duration::from_micros(250);
+/// The number of slow reads in a row after which each read gets its own thread at once. A single one may have been preempted.
+const SLOW_READS_MIN: u8 = 3;
+/// The time after which a read that is still queued gets its own thread. The read before it may have stalled.
+const QUEUE_TIME_MAX: Duration = Duration::from_millis(1);
 
 /// Reads the values that are neither in memory nor in the cache.
 #[derive(Debug)]
@@ -29,6 +41,26 @@ pub(crate) struct ValueReader {
     /// One permit per byte in flight.
     capacity: Arc<Semaphore>,
     reads: Arc<SharedReads>,
+    queue: Arc<Mutex<ReadQueue>>,
+}
+
+/// The reads that wait for a thread.
+#[derive(Debug, Default)]
+struct ReadQueue {
+    reads: VecDeque<QueuedRead>,
+    /// The number of threads that take reads from the queue. Each stops when it is empty.
+    threads: usize,
+    /// The number of reads in a row that were slow.
+    slow_reads: u8,
+}
+
+#[derive(Debug)]
+struct QueuedRead {
+    row: KvRow,
+    cache: CachePolicy,
+    /// The read owns the permit, because it keeps running if the request is cancelled.
+    permit: OwnedSemaphorePermit,
+    result: oneshot::Sender<(Result<Bytes, ValueError>, OwnedSemaphorePermit)>,
 }
 
 /// The reads that further requests can join.
@@ -58,6 +90,7 @@ impl ValueReader {
             node,
             capacity: Arc::new(Semaphore::new(IN_FLIGHT_MAX_BYTES as usize)),
             reads: Arc::default(),
+            queue: Arc::default(),
         }
     }
 
@@ -100,12 +133,22 @@ impl ValueReader {
     ) -> Result<(Bytes, OwnedSemaphorePermit), ValueError> {
         let stopping = || ValueError::Read("the server is shutting down".to_owned());
         let len_bytes = u32::try_from(row.value().len()).unwrap_or(u32::MAX);
-        let weight = len_bytes.clamp(IN_FLIGHT_MAX_BYTES / READS_MAX, IN_FLIGHT_MAX_BYTES);
+        let weight = len_bytes.clamp(WEIGHT_MIN_BYTES, IN_FLIGHT_MAX_BYTES);
         let acquire = || Arc::clone(&self.capacity).acquire_many_owned(weight);
-        let (permit, owned) = (acquire().await.map_err(|_| stopping())?, row.clone());
-        // The thread owns the permit, because it keeps running if the request is cancelled.
-        let read = move || (owned.value().read(cache).map(ValueBytes::into_bytes), permit);
-        let (read, permit) = self.runtime.spawn_blocking(read).await.map_err(|_| stopping())?;
+        let (permit, (result, mut done)) = (acquire().await.map_err(|_| stopping())?, oneshot::channel());
+        self.enqueue(QueuedRead {
+            row: row.clone(),
+            cache,
+            permit,
+            result,
+        });
+        let done = if let Ok(done) = tokio::time::timeout(QUEUE_TIME_MAX, &mut done).await {
+            done
+        } else {
+            self.add_thread();
+            done.await
+        };
+        let (read, permit) = done.map_err(|_| stopping())?;
         match (read, &self.node) {
             (Err(ValueError::Corrupt(cause)), Some(node)) => {
                 // A repair may wait for another server, and must not keep other reads from the disk meanwhile.
@@ -117,6 +160,52 @@ impl ValueReader {
             (read, _) => Ok((read?, permit)),
         }
     }
+
+    fn enqueue(&self, read: QueuedRead) {
+        let mut queue = self.queue.lock();
+        queue.reads.push_back(read);
+        if queue.threads == 0 || queue.slow_reads >= SLOW_READS_MIN {
+            drop(queue);
+            self.add_thread();
+        }
+    }
+
+    /// Starts one more thread, if a read is queued.
+    fn add_thread(&self) {
+        let mut queue = self.queue.lock();
+        if !queue.reads.is_empty() && queue.threads < READS_MAX {
+            queue.threads += 1;
+            drop(queue);
+            let queue = Arc::clone(&self.queue);
+            self.runtime.spawn_blocking(move || drain(&queue));
+        }
+    }
+}
+
+/// Does the queued reads, until there are none.
+fn drain(shared: &Mutex<ReadQueue>) {
+    let mut queue = shared.lock();
+    while let Some(QueuedRead {
+        row,
+        cache,
+        permit,
+        result,
+    }) = queue.reads.pop_front()
+    {
+        drop(queue);
+        let started = Instant::now();
+        let read = (!result.is_closed()).then(|| row.value().read(cache).map(ValueBytes::into_bytes));
+        let was_slow = started.elapsed() > FAST_READ_MAX;
+        // The request may have been cancelled meanwhile.
+        drop((read.map(|read| result.send((read, permit))), row));
+        queue = shared.lock();
+        queue.slow_reads = if was_slow {
+            queue.slow_reads.saturating_add(1)
+        } else {
+            0
+        };
+    }
+    queue.threads -= 1;
 }
 
 impl Drop for SharedRead {
