@@ -57,9 +57,12 @@ impl Cluster {
         let servers = ports
             .iter()
             .map(|own| Server::launch_at(binary, mode, parent, *own, &ports));
-        let mut cluster = Self {
-            servers: servers.collect::<Result<_>>()?,
-        };
+        Self::of(servers.collect::<Result<_>>()?)
+    }
+
+    /// Waits until each of the launched `servers` accepts writes.
+    pub(crate) fn of(servers: Vec<Server>) -> Result<Self> {
+        let mut cluster = Self { servers };
         cluster.wait_until_healthy()?;
         Ok(cluster)
     }

@@ -181,6 +181,7 @@ impl Site {
             "the server used more CPU while it was idle than during the changes"
         );
         let mut sample = Sample::of(Metric::Cpu, cpu / changes);
+        sample.set(Metric::CpuPerDelivery, cpu / responses);
         sample.set(Metric::IdleCpu, idle);
         sample.set(Metric::Sent, sent / responses);
         sample.set(

@@ -16,6 +16,8 @@ pub(crate) enum Metric {
     Worst,
     /// CPU seconds used by the server per operation.
     Cpu,
+    /// CPU seconds used by the server per change that a watcher has received.
+    CpuPerDelivery,
     /// CPU seconds per operation of the control: the same server without the feature under test.
     ControlCpu,
     /// [`Self::Cpu`] divided by [`Self::ControlCpu`].
@@ -52,7 +54,7 @@ pub(crate) enum Metric {
     Delivered,
     /// Number of sessions that still exist.
     Sessions,
-    /// Median latency in round trips between two datacenters, rounded to a whole number.
+    /// Median latency in round trips. It is rounded to a tenth, and between datacenters to a whole number.
     RoundTrips,
     /// Bytes of the IP packets between two datacenters per change, in both directions.
     LinkBytes,
@@ -72,6 +74,7 @@ impl Metric {
             Self::P99 => "p99",
             Self::Worst => "worst",
             Self::Cpu => "server CPU",
+            Self::CpuPerDelivery => "server CPU per delivered change",
             Self::ControlCpu => "server CPU of control",
             Self::CpuRatio => "server CPU relative to control",
             Self::AnonymousMemory => "anonymous memory",
@@ -106,6 +109,7 @@ impl Metric {
             | Self::ControlP99
             | Self::Worst
             | Self::Cpu
+            | Self::CpuPerDelivery
             | Self::ControlCpu
             | Self::LoadCpu
             | Self::Time => format_seconds(value),
@@ -120,7 +124,8 @@ impl Metric {
                 format!("{:.1} %", value * 100.0)
             }
             Self::DiskPerByte => format!("{value:.2}"),
-            Self::Failed | Self::Sessions | Self::RoundTrips | Self::Waiting => format!("{value:.0}"),
+            Self::RoundTrips => format!("{value:.1}"),
+            Self::Failed | Self::Sessions | Self::Waiting => format!("{value:.0}"),
         }
     }
 }

@@ -13,6 +13,10 @@ pub(crate) enum Phase {
     Tree,
     /// Like [`Self::Small`], with all requests sent to a client agent of each server.
     ClientAgent,
+    /// Three servers and a client agent in network namespaces, 80 ms apart. Each measurement round starts new processes.
+    RoundTrips,
+    /// The same with round trips of 1 ms, and fsyncs that take 2 ms longer. Each measurement round starts new processes.
+    Lan,
     /// Scenarios with 10,000 open blocking queries (watchers). Each measurement round starts new servers.
     Watch,
     /// Scenarios on one million keys. Each measurement round starts new servers.
@@ -68,6 +72,7 @@ impl Phase {
             Self::Small
             | Self::Tree
             | Self::ClientAgent
+            | Self::Lan
             | Self::Million
             | Self::Startup
             | Self::Acl
@@ -77,6 +82,7 @@ impl Phase {
             | Self::Datacenters
             | Self::Cluster => 3,
             Self::Watch
+            | Self::RoundTrips
             | Self::SessionDestroy
             | Self::Services
             | Self::ListWatchers

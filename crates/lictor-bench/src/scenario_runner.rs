@@ -10,6 +10,7 @@ use crate::blocking_queries::Watchers;
 use crate::client_scripts::{KeyRange, List, Put, Register, Rng, Script, TXN_OPS};
 use crate::cluster::{Cluster, Fault};
 use crate::etcd::EtcdLock;
+use crate::go_lock;
 use crate::http_client::{BlockingConnection, request};
 use crate::load_generator::{Endpoints, LoadOptions, run_load};
 use crate::lock_handoff::{self, KvQueuedLock};
@@ -63,6 +64,11 @@ impl Bench {
             Phase::AclReplication => match WanLink::obstacle() {
                 Some(reason) => return self.skip(phase, reason),
                 None => Self::run_acl_replication_phase,
+            },
+            Phase::RoundTrips | Phase::Lan => match WanLink::obstacle() {
+                Some(reason) => return self.skip(phase, reason),
+                None if phase == Phase::Lan => Self::run_lan_phase,
+                None => Self::run_round_trips_phase,
             },
             Phase::History => Self::run_history_phase,
             Phase::Values => Self::run_values_phase,
@@ -137,7 +143,8 @@ impl Bench {
         let (id, server) = (id.trim_start_matches("agent-"), agent.unwrap_or(server));
         match id {
             "handoff-2" => self.handoff(server, 2, false),
-            "handoff-100" => self.handoff(server, 100, false),
+            "handoff-100" | "handoff-plain" => self.handoff(server, 100, false),
+            "go-lock" => go_lock::measure(server),
             "handoff-queue" => self.handoff(server, 100, true),
             "renew-beside-plain" => self.renew_during_lists(server, 6, ""),
             "renew-beside-6" => self.renew_during_lists(server, 6, GZIP),
@@ -156,7 +163,7 @@ impl Bench {
     }
 
     /// Measures the handoff of a contended lock. etcd's lock service always queues its waiters.
-    fn handoff(&self, server: &Server, contenders: usize, is_queued: bool) -> Result<Sample> {
+    pub(crate) fn handoff(&self, server: &Server, contenders: usize, is_queued: bool) -> Result<Sample> {
         let (addr, sessions) = (server.http(), create_sessions(server, contenders)?);
         let window = self.load_options.window.unwrap_or_default();
         let latencies = if server.product() == Product::Etcd {

@@ -226,6 +226,13 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
     )
     .against(BOTH),
     scenario(
+        "handoff-plain",
+        "lock handoff, 100 contenders with plain ?acquire",
+        Phase::Small,
+        &[(P50, at_most_times(1.0, 1.3))],
+    )
+    .against(&[Product::Etcd]),
+    scenario(
         "handoff-queue",
         "lock handoff, 100 contenders with ?queue",
         Phase::Small,
@@ -250,7 +257,55 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "agent-handoff-100",
         "through a client agent: lock handoff, 100 contenders",
         Phase::ClientAgent,
-        &[(P50, fraction(5.0, 3.5))],
+        &[(P50, fraction(8.0, 5.0))],
+    ),
+    scenario(
+        "agent-go-lock",
+        "through a client agent: 100 Go clients each hold one Lock for 1 ms",
+        Phase::ClientAgent,
+        &[(Time, fraction(20.0, NO_FLOOR))],
+    ),
+    scenario(
+        "trips-put",
+        "80 ms apart, through a client agent: PUT",
+        Phase::RoundTrips,
+        &[(RoundTrips, at_most(2.0, 2.3))],
+    ),
+    scenario(
+        "trips-get",
+        "80 ms apart, through a client agent: GET",
+        Phase::RoundTrips,
+        &[(RoundTrips, at_most(1.0, 1.3))],
+    ),
+    scenario(
+        "trips-consistent",
+        "80 ms apart, through a client agent: GET ?consistent",
+        Phase::RoundTrips,
+        &[(RoundTrips, at_most(2.0, 2.3))],
+    ),
+    scenario(
+        "trips-renew",
+        "80 ms apart, through a client agent: session renewal",
+        Phase::RoundTrips,
+        &[(RoundTrips, at_most(1.0, 1.3))],
+    ),
+    scenario(
+        "lan-put",
+        "1 ms round trips, 2 ms fsyncs, through a client agent: PUT, 1 client",
+        Phase::Lan,
+        &[(P50, fraction(3.0, 2.2))],
+    ),
+    scenario(
+        "lan-handoff-100",
+        "1 ms round trips, 2 ms fsyncs, through a client agent: lock handoff, 100 contenders",
+        Phase::Lan,
+        &[],
+    ),
+    scenario(
+        "lan-go-lock",
+        "1 ms round trips, 2 ms fsyncs, through a client agent: 100 Go clients each hold one Lock for 1 ms",
+        Phase::Lan,
+        &[],
     ),
     scenario(
         "txn-64",
@@ -468,7 +523,7 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "values-memory",
         "16 KiB values: GET of each key once, and memory afterwards",
         Phase::Values,
-        &[],
+        &[(Rate, times(1.5, 1.1))],
     )
     .against(BOTH),
     scenario(
@@ -547,7 +602,7 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "fleet-idle",
         "three servers, 100 idle agents (CPU of all servers per agent and second)",
         Phase::Fleet,
-        &[(Cpu, fraction(2.0, 1.0))],
+        &[(Cpu, fraction(2.0, 1.3))],
     ),
     scenario(
         "fleet-sessions",

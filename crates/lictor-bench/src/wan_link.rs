@@ -1,4 +1,4 @@
-//! A link between two datacenters that delays and counts IP packets, and that can be cut silently.
+//! A link between two datacenters, or among all hosts of one, that delays and counts IP packets, and that can be cut silently.
 //!
 //! Each server runs in its own network namespace. The harness's router discards the packets between the datacenters, and two
 //! threads relay copies of them. The servers' TCP stacks therefore see a real delay and real loss, without the kernel's `netem`.
@@ -55,7 +55,7 @@ pub(crate) struct WanLink {
     pub(crate) remote: Vec<Host>,
     paths: Arc<Mutex<Paths>>,
     threads: Vec<JoinHandle<io::Result<()>>>,
-    _network: Network,
+    network: Network,
 }
 
 /// The paths between the origin and each remote host, by the address of that host.
@@ -83,12 +83,24 @@ impl WanLink {
         }
     }
 
+    /// Creates a link with a delay of [`ROUND_TRIP`]. The packets among the remote hosts are not delayed.
     pub(crate) fn new(remote_hosts: u8) -> Result<Self> {
+        Self::build(remote_hosts, ROUND_TRIP, false)
+    }
+
+    /// Creates a link that also delays the packets among the remote hosts. Those cannot be cut, and are not counted.
+    pub(crate) fn between_all(remote_hosts: u8, round_trip: Duration) -> Result<Self> {
+        Self::build(remote_hosts, round_trip, true)
+    }
+
+    fn build(remote_hosts: u8, round_trip: Duration, delays_all: bool) -> Result<Self> {
         let network = Network::new(1 + remote_hosts)?.context("failed to create a network namespace")?;
         let origin = prepare_host(&network, 0)?;
         let remote = (1..=remote_hosts).map(|number| {
-            network.drop_rule("add", 0, number.into())?;
-            network.drop_rule("add", number.into(), 0)?;
+            for other in 0..if delays_all { number } else { 1 } {
+                network.drop_rule("add", other.into(), number.into())?;
+                network.drop_rule("add", number.into(), other.into())?;
+            }
             prepare_host(&network, number)
         });
         let remote: Vec<Host> = remote.collect::<Result<_>>()?;
@@ -100,15 +112,20 @@ impl WanLink {
         let (input, output) = sockets.map_err(|_| anyhow!("opening the link's sockets panicked"))??;
         let (queue, delayed) = sync_channel(QUEUE_PACKETS_MAX);
         let weak = Arc::downgrade(&paths);
+        let delay = move |paths: &mut Paths, packet: &[u8]| {
+            // Consul also sends DNS queries to the outside, for which the router has no route.
+            let is_among_remote = delays_all && paths.contains_key(&self::address(packet, DESTINATION_AT));
+            (admit(paths, address, packet) || is_among_remote).then_some(round_trip / 2)
+        };
         Ok(Self {
             origin,
             remote,
             paths,
             threads: vec![
-                std::thread::spawn(move || capture(&input, address, &weak, &queue)),
+                std::thread::spawn(move || capture(&input, delay, &weak, &queue)),
                 std::thread::spawn(move || deliver(&delayed, &output)),
             ],
-            _network: network,
+            network,
         })
     }
 
@@ -120,6 +137,12 @@ impl WanLink {
     /// Returns the bytes that have passed between the origin and a remote host, with IP and TCP headers.
     pub(crate) fn bytes(&self, host: &Host) -> usize {
         lock(&self.paths).get(&host.address).map_or(0, |path| path.bytes)
+    }
+
+    /// Returns whether the origin has a TCP connection to a port of a remote host.
+    pub(crate) fn is_connected(&self, host: &Host, port: u16) -> Result<bool> {
+        let peer = SocketAddr::from((host.address, port));
+        Ok(self.network.flows(0)?.iter().any(|flow| flow.peer == peer))
     }
 
     /// Fails if the link has stopped relaying packets, which the servers cannot tell from a cut.
@@ -177,10 +200,10 @@ fn open_sockets(router: &str, origin: Ipv4Addr) -> Result<(Socket, Socket)> {
     Ok((input, output))
 }
 
-/// Queues the packets that may cross the link, until the link is dropped.
+/// Queues the packets for which `delay` returns a time, until the link is dropped.
 fn capture(
     mut input: &Socket,
-    origin: Ipv4Addr,
+    delay: impl Fn(&mut Paths, &[u8]) -> Option<Duration>,
     paths: &Weak<Mutex<Paths>>,
     queue: &SyncSender<DelayedPacket>,
 ) -> io::Result<()> {
@@ -191,11 +214,10 @@ fn capture(
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => continue,
             Err(error) => return Err(error),
         };
-        let (due, may_cross) = (
-            Instant::now() + ROUND_TRIP / 2,
-            admit(&mut lock(&paths), origin, packet),
-        );
-        if may_cross && queue.send((due, packet.to_vec())).is_err() {
+        let due = delay(&mut lock(&paths), packet).map(|delay| Instant::now() + delay);
+        if let Some(due) = due
+            && queue.send((due, packet.to_vec())).is_err()
+        {
             break;
         }
     }
