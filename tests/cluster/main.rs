@@ -19,6 +19,7 @@ mod corruption;
 mod crash_and_disk_faults;
 mod datacenters;
 mod degraded_clusters;
+mod direct_path;
 mod discovery;
 mod discovery_outages;
 mod disk_space;

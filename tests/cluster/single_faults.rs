@@ -92,7 +92,10 @@ impl StrictClient {
 }
 
 /// Runs `fault` while two clients at each address send requests, none of which may fail. Returns the longest delay.
-fn without_failures(addresses: &[SocketAddr], fault: impl FnOnce() -> Result<()>) -> Result<Duration> {
+pub(crate) fn without_failures(
+    addresses: &[SocketAddr],
+    fault: impl FnOnce() -> Result<()>,
+) -> Result<Duration> {
     let (addresses, stop) = (addresses.repeat(2), &AtomicBool::new(false));
     let cycles: Vec<_> = addresses.iter().map(|_| AtomicU64::new(0)).collect();
     thread::scope(|scope| {

@@ -138,6 +138,12 @@ impl Epoch {
         self.sum_of_counters(endpoint, &["lictor_client_lists_total{result=\"delta\"}"]) > Some(0)
     }
 
+    /// Returns the number of requests that the client agent at `endpoint` has sent directly to a leader since it started.
+    pub(crate) fn direct_requests(&self, endpoint: usize) -> u64 {
+        self.sum_of_counters(endpoint, &["lictor_client_direct_requests"])
+            .unwrap_or(0)
+    }
+
     fn sum_of_counters(&self, endpoint: usize, names: &[&str]) -> Option<u64> {
         let page = self
             .client(endpoint)

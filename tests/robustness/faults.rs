@@ -34,6 +34,8 @@ pub(crate) enum Fault {
     PauseAgent,
     /// Separates a server from the other servers, and sometimes from the client agents and `dc2`.
     IsolateServer,
+    /// Separates a client agent from the leader, but not from the followers.
+    CutAgentFromLeader,
     /// Drops the packets in some directions between any of the processes.
     DropLinks,
     /// Drops all packets of the connections that a lock command's host has, and sometimes of those that a server has. New
@@ -60,12 +62,13 @@ pub(crate) enum Fault {
     KillOriginServer,
 }
 
-pub(crate) const FAULTS: [Fault; 17] = [
+pub(crate) const FAULTS: [Fault; 18] = [
     Fault::KillServer,
     Fault::KillAgent,
     Fault::PauseServer,
     Fault::PauseAgent,
     Fault::IsolateServer,
+    Fault::CutAgentFromLeader,
     Fault::DropLinks,
     Fault::VanishConnections,
     Fault::LoseQuorum,
@@ -114,6 +117,12 @@ impl Injector<'_> {
             self.epoch.pace(DELIVERY_TIME + 700 * MS);
             self.epoch.is_quiet.store(false, Ordering::Relaxed);
             self.count_tombstone_gc();
+            if AGENTS
+                .into_iter()
+                .any(|agent| self.epoch.direct_requests(agent) > 0)
+            {
+                self.epoch.count("agent on the direct path");
+            }
             if self.rng.below(5) == 0 {
                 snapshot = self.save()?;
             }
@@ -151,6 +160,7 @@ impl Injector<'_> {
                 let links = links_between(server..server + 1, &peers);
                 self.while_dropping(&links, |this| this.cut_off(vec![server], false))
             }
+            Fault::CutAgentFromLeader => self.cut_agent_from(leader, SECOND + short),
             Fault::DropLinks => {
                 let all = ENDPOINTS.flat_map(|from| SERVERS.map(move |to| (from, to)));
                 let is_dropped = |&(from, to): &_| from != to && (from == server || self.rng.below(4) == 0);
@@ -187,6 +197,27 @@ impl Injector<'_> {
             self.record_single_fault(vec![server], start);
         }
         result
+    }
+
+    /// Drops the packets between the leader and an agent, if possible one that is using the direct path. No request may fail.
+    fn cut_agent_from(&mut self, leader: usize, duration: Time) -> Result<()> {
+        let epoch = self.epoch;
+        let before: Vec<_> = AGENTS.map(|agent| epoch.direct_requests(agent)).collect();
+        epoch.pace(300 * MS);
+        let is_direct = |(agent, before): &(usize, u64)| epoch.direct_requests(*agent) > *before;
+        let direct = AGENTS.zip(before).find(is_direct).map(|(agent, _)| agent);
+        if direct.is_some() {
+            epoch.count("direct path cut");
+        }
+        let (agent, start) = (direct.unwrap_or(AGENTS.start), epoch.now());
+        let both = [(agent, leader), (leader, agent)];
+        let links = &both[self.rng.pick(0..2)..];
+        self.while_dropping(links, |_| {
+            epoch.pace(duration);
+            Ok(())
+        })?;
+        self.record_single_fault(Vec::new(), start);
+        Ok(())
     }
 
     /// Injects a fault that only the clients in `dc2` may notice.

@@ -64,7 +64,7 @@ const WRITERS: [(Group, Time); 5] = [
 ];
 
 /// The counted events that every run must have, apart from the faults and the forms of watch.
-const REQUIRED: [&str; 34] = [
+const REQUIRED: [&str; 35] = [
     "increment",
     "get",
     "put",
@@ -84,6 +84,7 @@ const REQUIRED: [&str; 34] = [
     "colliding index",
     "tombstone GC",
     "agent with list deltas",
+    "agent on the direct path",
     "watcher notified of a cut-off",
     "wait at a healthy endpoint",
     "restore to a time",

@@ -2,6 +2,7 @@
 
 mod admission;
 mod audit;
+mod direct_path;
 mod diversion;
 mod forwarding;
 mod last_results;

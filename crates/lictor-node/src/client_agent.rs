@@ -5,6 +5,7 @@
 
 pub(crate) mod certificate_issuer;
 pub(crate) mod destination;
+pub(crate) mod direct_path;
 pub(crate) mod dns_lookup;
 pub(crate) mod enrollment;
 mod event_deduplicator;

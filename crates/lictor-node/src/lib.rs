@@ -73,7 +73,7 @@ pub use lictor_core::{
     ClusterHealth, ClusterMembership, DatacenterLink, DiskUsage, JoinSettings, LinkStatus, ProposeError,
     ReadWatermark, Verdict, Volume, WriteSet, WriteStatus, describe_promotion_blocker,
 };
-pub use lictor_peer::{ConnectionBudget, ConnectionClass, ConnectionSlot};
+pub use lictor_peer::{ConnectionBudget, ConnectionClass, ConnectionSlot, RawStream};
 pub use lictor_raft::DiskStatus;
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};
 pub use lock_queue::lock_attempt::{LockAttempt, LockRequest};

@@ -165,10 +165,7 @@ impl PeerHandler {
                 })
             }
             rpc_kind::RESOLVE_TOKEN => Box::pin(ready(subsystems.agents.handle_resolve_token(&body))),
-            rpc_kind::DNS_LOOKUP => match subsystems.agents.registry.dns_handler.get() {
-                Some(handler) => respond(body, |lookup| handler(Some(&from.identity.name), lookup)),
-                None => empty_response(),
-            },
+            rpc_kind::DNS_LOOKUP => respond(body, |lookup| subsystems.agents.handle_dns_lookup(from, lookup)),
             rpc_kind::AGENT_ALIVE => respond(body, |alive| {
                 ready(leader_reply::encode(
                     subsystems.agents.heartbeats.handle_alive(alive),
@@ -369,7 +366,7 @@ impl Handler for PeerHandler {
                 Box::pin(Arc::clone(&subsystems.restorer).handle_stream(from, kind, head, stream))
             }
             rpc_kind::AGENT_TUNNEL | rpc_kind::WAN_TUNNEL => {
-                Box::pin(async move { agents.serve_tunnel(&from, stream).await })
+                Box::pin(async move { agents.serve_tunnel(&from, &head, stream).await })
             }
             rpc_kind::WAN_ACL_COPY => {
                 Box::pin(async move { subsystems.acl_replication.serve_secondary(&from, stream).await })

@@ -85,11 +85,16 @@ impl ConnectionBudget {
     }
 
     /// Reserves room for two connections of each of the cluster's live client agents, but at most three quarters of the
-    /// capacity. Returns whether that is enough for all of them.
+    /// capacity. Returns [`Self::has_room_for_all_agents`].
     pub fn reserve_for_agents(&self, agents: usize) -> bool {
-        let mut counts = self.0.lock();
-        counts.agents = agents;
-        agents.saturating_mul(2) <= counts.reserved_max()
+        self.0.lock().agents = agents;
+        self.has_room_for_all_agents()
+    }
+
+    /// Returns whether the reserved room is enough for two connections of every agent.
+    pub fn has_room_for_all_agents(&self) -> bool {
+        let counts = self.0.lock();
+        counts.agents.saturating_mul(2) <= counts.reserved_max()
     }
 
     /// Returns the number of agents for which room is reserved.

@@ -482,14 +482,30 @@ impl Peers {
         kind: u16,
         header: &[u8],
     ) -> Result<BulkStream, NotSentReason> {
-        let peer = self.0.peer(to).ok_or(NotSentReason::UnknownPeer)?;
+        let address = self.address_of(to).ok_or(NotSentReason::UnknownPeer)?;
+        self.open_bulk_stream_at(&address, to, kind, header).await
+    }
+
+    /// Like [`open_bulk_stream`](Self::open_bulk_stream), for the server `to` at `address` (`host:port`), which need not be
+    /// a known peer.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the server is unreachable, the handshake is rejected, or `header` is too large.
+    pub async fn open_bulk_stream_at(
+        &self,
+        address: &str,
+        to: RaftId,
+        kind: u16,
+        header: &[u8],
+    ) -> Result<BulkStream, NotSentReason> {
         if header.len() > BULK_HEADER_MAX_BYTES {
             return Err(NotSentReason::TooLarge {
                 len_bytes: header.len(),
                 max_bytes: BULK_HEADER_MAX_BYTES,
             });
         }
-        let (stream, _) = dial(&self.0.local, &peer.address(), StreamKind::Bulk, Some(to)).await?;
+        let (stream, _) = dial(&self.0.local, address, StreamKind::Bulk, Some(to)).await?;
         let opened = bulk_stream::open(stream, kind, header).await;
         opened.map_err(|error| HandshakeError::from(error).into())
     }

@@ -14,6 +14,10 @@
 //!
 //! A server reserves room for one connection of each agent. If it refuses another, all classes share those that are open, so
 //! that sessions can still be renewed and locks watched. Idle connections are closed.
+//!
+//! A client agent may have one further connection, to the leader: see [`direct_path`].
+
+mod direct_path;
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -24,12 +28,13 @@ use bytes::Bytes;
 use h2::client::{self, SendRequest};
 use h2::{Ping, PingPong};
 use lictor_http_transport::{TUNNEL_SPARE_STREAMS, TUNNEL_STREAMS_MAX};
-use lictor_node::Destination;
+use lictor_node::{Destination, RawStream};
 use lictor_proto::RaftId;
 use parking_lot::Mutex;
 use tokio::runtime;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use self::direct_path::DirectPath;
 use crate::{AttemptError, ConnectionError, ProxyMetrics};
 
 /// Ping interval for connections in use, and also the ping timeout.
@@ -109,8 +114,9 @@ pub(crate) struct ConnPool {
     classes: [ClassPool; RequestClass::ALL.len()],
     /// All connections that may still be open, including those that their class no longer uses.
     opened: Mutex<Vec<Weak<PooledConn>>>,
-    /// Number of responses whose headers have arrived, on any connection.
-    responses: AtomicU64,
+    /// Number of responses whose headers have arrived, on any connection of a class.
+    responses: Arc<AtomicU64>,
+    direct: Mutex<DirectPath>,
     /// Cancelled when this agent shuts down.
     stopping: CancellationToken,
 }
@@ -150,6 +156,8 @@ struct PooledConn {
     key_generation: u64,
     class: RequestClass,
     usage: Arc<ConnUsage>,
+    /// Counts the responses whose headers have arrived.
+    responses: Arc<AtomicU64>,
     sender: SendRequest<Bytes>,
     /// Closes the connection when dropped.
     _close_guard: DropGuard,
@@ -191,7 +199,7 @@ impl StreamPermit {
 
     /// Records that the response to this permit's request has arrived.
     pub(crate) fn record_response(&self) {
-        self.pool.responses.fetch_add(1, Ordering::Relaxed);
+        self.conn.responses.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Marks the connection as closed, so that it is not used for further requests.
@@ -219,7 +227,8 @@ impl ConnPool {
             runtime: runtime::Handle::current(),
             classes: Default::default(),
             opened: Mutex::default(),
-            responses: AtomicU64::new(0),
+            responses: Arc::default(),
+            direct: Mutex::default(),
             stopping: CancellationToken::new(),
         }
     }
@@ -395,29 +404,18 @@ impl ConnPool {
 
 async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn, ConnectionError> {
     let (destination, stopping) = (pool.destination.clone(), pool.stopping.clone());
-    let pool = Arc::downgrade(&pool);
+    let (responses, pool) = (Arc::clone(&pool.responses), Arc::downgrade(&pool));
     let key_generation = destination.key_generation();
     let (server, stream) = destination.open_tunnel().await.map_err(|error| ConnectionError {
         reason: error.to_string(),
         server: None,
     })?;
-    let ClassLimits { streams, window, .. } = class.limits(destination.is_distant());
     let idle_timeout = if destination.is_distant() {
         DISTANT_IDLE_TIMEOUT
     } else {
         IDLE_TIMEOUT
     };
-    let streams = streams + TUNNEL_SPARE_STREAMS;
-    let handshake = client::Builder::new()
-        .enable_push(false)
-        .initial_window_size(window)
-        .initial_connection_window_size(window * streams)
-        .initial_max_send_streams(streams as usize)
-        // Do not limit the number of HTTP/2 stream resets. Every API client that disconnects during a
-        // response causes a reset, so a high count does not indicate a faulty server.
-        .max_local_error_reset_streams(None)
-        .handshake(stream)
-        .await;
+    let handshake = handshake(stream, class.limits(destination.is_distant())).await;
     let (sender, mut connection) = handshake.map_err(|error| ConnectionError {
         reason: error.to_string(),
         server: Some(server),
@@ -441,9 +439,28 @@ async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn,
         key_generation,
         class,
         usage,
+        responses,
         sender,
         _close_guard: close_token.drop_guard(),
     })
+}
+
+/// Starts HTTP/2 on a new tunnel.
+async fn handshake(
+    stream: RawStream,
+    ClassLimits { streams, window, .. }: ClassLimits,
+) -> Result<(SendRequest<Bytes>, client::Connection<RawStream>), h2::Error> {
+    let streams = streams + TUNNEL_SPARE_STREAMS;
+    client::Builder::new()
+        .enable_push(false)
+        .initial_window_size(window)
+        .initial_connection_window_size(window * streams)
+        .initial_max_send_streams(streams as usize)
+        // Do not limit the number of HTTP/2 stream resets. Every API client that disconnects during a
+        // response causes a reset, so a high count does not indicate a faulty server.
+        .max_local_error_reset_streams(None)
+        .handshake(stream)
+        .await
 }
 
 /// Removes a connection from the pool once it has been idle for `timeout`. That closes it, unless a request has

@@ -8,12 +8,14 @@ use hyper::http::uri::PathAndQuery;
 use hyper::{Method, Request, Uri, Version};
 use lictor_node::{RPC_HOLD_TIMEOUT, hold_timeout};
 
-use crate::write_headers::X_WRITE;
+use crate::write_headers::{X_APPLIED, X_WRITE};
 
 /// The time in milliseconds that a request has spent at a client agent, including earlier attempts.
 pub const X_WAITED_MS: HeaderName = HeaderName::from_static("x-lictor-waited-ms");
 /// The client agent's `performance.rpc_hold_timeout` in milliseconds, unless it is the default.
 pub const X_HOLD_MS: HeaderName = HeaderName::from_static("x-lictor-hold-ms");
+/// The log index of a client agent's last write on the direct path, for which a stale read waits briefly.
+pub const X_LAST_WRITE: HeaderName = HeaderName::from_static("x-lictor-last-write");
 /// The percent-encoded name of the client agent from which a server has the request that it forwards.
 pub const X_ORIGIN_NODE: HeaderName = HeaderName::from_static("x-lictor-origin-node");
 /// The datacenter from which a server that lags has the request that it forwards, if that is another one.
@@ -40,8 +42,10 @@ const KEPT_HEADERS: [HeaderName; 11] = [
 const WRITE_HEADERS: usize = 3;
 
 /// Headers that apply only to the client's connection with this agent, or that a client must not set. They are not forwarded.
-const HOP_BY_HOP: [HeaderName; 11] = [
+const HOP_BY_HOP: [HeaderName; 13] = [
     X_WRITE,
+    X_APPLIED,
+    X_LAST_WRITE,
     header::CONNECTION,
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
@@ -68,6 +72,8 @@ pub struct ForwardedRequest {
     pub arrived: Instant,
     pub(crate) wait: Option<Duration>,
     pub(crate) is_stale: bool,
+    /// Whether a client agent sends this read to the leader, if it has a direct path.
+    pub is_for_leader: bool,
 }
 
 impl ForwardedRequest {
@@ -101,6 +107,7 @@ impl ForwardedRequest {
             arrived: Instant::now(),
             wait,
             is_stale,
+            is_for_leader: false,
         }
     }
 

@@ -12,6 +12,8 @@
 //! from `?wait`. Writes that cannot be repeated stay with their server for as long as it is reachable. An event stream
 //! ends when another server takes the place of its own.
 //!
+//! A client agent first tries the leader for a request that is marked for the direct path, if it has a connection there.
+//!
 //! API clients do not block each other, because each [`RequestClass`] has its own connections.
 //! When an API client disconnects,
 //! its request is cancelled on the server too.
@@ -33,23 +35,24 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use http_body_util::combinators::UnsyncBoxBody;
-use hyper::header::CONTENT_TYPE;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};
 use lictor_node::{Destination, hold_timeout};
 use lictor_proto::RaftId;
 use lictor_telemetry::Counter;
+use tokio_util::sync::CancellationToken;
 
 pub use self::connection_pool::RequestClass;
 use self::connection_pool::{ConnPool, StreamPermit};
 use self::event_stream_body::EventStreamBody;
 pub use self::forwarded_request::{
-    ForwardedRequest, X_HOLD_MS, X_ORIGIN_DATACENTER, X_ORIGIN_NODE, X_WAITED_MS, write_request,
+    ForwardedRequest, X_HOLD_MS, X_LAST_WRITE, X_ORIGIN_DATACENTER, X_ORIGIN_NODE, X_WAITED_MS, write_request,
 };
 use self::http2_exchange::UpstreamBody;
 use self::read_deadline::{ReadDeadline, attempt_late};
-pub use self::request_body::{BodyBudget, ReplayBody};
+pub use self::request_body::{BodyBudget, REPLAYABLE_BYTES, ReplayBody};
 pub use self::write::{ForwardedWrite, WritesSince};
-pub use self::write_headers::{attempt_header, decode_identity};
+pub use self::write_headers::{X_APPLIED, attempt_header, decode_identity};
 
 /// Delay between two attempts to forward a request.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -68,6 +71,7 @@ pub type Guard = Option<Box<dyn std::fmt::Debug + Send + Sync>>;
 pub struct Proxy {
     destination: Destination,
     pool: Arc<ConnPool>,
+    metrics: Arc<ProxyMetrics>,
 }
 
 /// The metrics of a [`Proxy`].
@@ -77,6 +81,10 @@ pub struct ProxyMetrics {
     pub in_flight: AtomicUsize,
     /// Number of requests that were not forwarded for lack of capacity.
     pub refused: Counter,
+    /// Number of requests that a client agent has sent to the leader on the direct path.
+    pub direct: Counter,
+    /// Number of those requests that continued at the upstream server.
+    pub direct_fallbacks: Counter,
 }
 
 /// The final error of a forwarded request.
@@ -120,8 +128,9 @@ impl Proxy {
     /// Creates the proxy. Must be called within the runtime that will drive the upstream connections.
     pub fn new(destination: Destination, metrics: Arc<ProxyMetrics>) -> Self {
         Self {
-            pool: Arc::new(ConnPool::new(destination.clone(), metrics)),
+            pool: Arc::new(ConnPool::new(destination.clone(), Arc::clone(&metrics))),
             destination,
+            metrics,
         }
     }
 
@@ -144,6 +153,11 @@ impl Proxy {
         }
     }
 
+    /// Returns the value of [`X_LAST_WRITE`] for a stale read, if this agent has just written on the direct path.
+    pub fn last_write(&self) -> Option<HeaderValue> {
+        Some(self.destination.last_direct_write()?.0.into())
+    }
+
     /// Aborts forwarded blocking requests and stops retrying. Called at shutdown.
     pub fn stop(&self) {
         self.pool.stop();
@@ -161,12 +175,24 @@ impl Proxy {
         guard: Guard,
     ) -> Result<Response<Body>, ForwardError> {
         let arrived = request.arrived;
+        if request.is_for_leader
+            && let Some((permit, abandoned)) = self.pool.acquire_direct()
+            // Box this future, so that it does not enlarge that of a blocking query.
+            && let Some(response) = Box::pin(self.read_directly(permit, abandoned, request)).await
+        {
+            return Ok(box_body(response, guard));
+        }
         // The usual read needs no timer: its server responds within the RPC hold timeout, or else misses
         // heartbeats and is replaced.
         if class != RequestClass::Blocking
             && let Some(permit) = self.pool.try_acquire(class)
         {
-            match self.try_read(permit, request, Duration::ZERO).await {
+            let waited = if request.is_for_leader {
+                arrived.elapsed()
+            } else {
+                Duration::ZERO
+            };
+            match self.try_read(permit, request, waited).await {
                 Ok((response, _)) => return Ok(box_body(response, guard)),
                 Err(conn_error) => {
                     self.before_retry(class, conn_error, arrived + hold_timeout())
@@ -207,6 +233,27 @@ impl Proxy {
             }
         });
         Ok(response.map(|body| EventStreamBody::new(body.holding(guard), end).boxed_unsync()))
+    }
+
+    /// Sends a read to the leader. Returns `None` if it must continue at the upstream server.
+    async fn read_directly(
+        &self,
+        permit: StreamPermit,
+        abandoned: CancellationToken,
+        request: &ForwardedRequest,
+    ) -> Option<Response<UpstreamBody>> {
+        self.metrics.direct.inc();
+        let exchange = async { permit.send_read(request.to_request()).ok()?.await.ok() };
+        let response = abandoned.run_until_cancelled(exchange).await.flatten();
+        // A former leader that is stopping or has diverged fails reads that the upstream server can still serve.
+        // That server also has its own rate limit. After the hold timeout, it would only delay the same error.
+        let is_final = |status: StatusCode| {
+            !status.is_server_error() && status != StatusCode::TOO_MANY_REQUESTS
+                || request.arrived.elapsed() >= hold_timeout()
+        };
+        let response = response.filter(|response| is_final(response.status()));
+        self.metrics.direct_fallbacks.add(response.is_none().into());
+        response
     }
 
     async fn retry_read(

@@ -13,11 +13,11 @@ use smallvec::SmallVec;
 
 /// Maximum size of one body that is kept for a repeat.
 const RECORDED_MAX_BYTES: usize = 8 << 20;
-/// Maximum total size of the bodies that are kept, not counting their first [`UNCOUNTED_BYTES`].
+/// Maximum total size of the bodies that are kept, not counting their first [`REPLAYABLE_BYTES`].
 const TOTAL_MAX_BYTES: usize = 64 << 20;
 /// The part of each body that is always kept, so that large uploads cannot take the repeats away from small writes. The
 /// limit on connections bounds these parts.
-const UNCOUNTED_BYTES: usize = 16 << 10;
+pub const REPLAYABLE_BYTES: usize = 16 << 10;
 /// Maximum number of frames of one body that are kept. Each one may keep a whole read buffer allocated.
 const FRAMES_MAX: usize = 2048;
 
@@ -91,9 +91,9 @@ impl Source {
         let (Some(recorded), Some(budget)) = (&mut self.recorded, &self.budget) else {
             return self.discard();
         };
-        let before = self.recorded_bytes.saturating_sub(UNCOUNTED_BYTES);
+        let before = self.recorded_bytes.saturating_sub(REPLAYABLE_BYTES);
         self.recorded_bytes += data.len();
-        let added = self.recorded_bytes.saturating_sub(UNCOUNTED_BYTES) - before;
+        let added = self.recorded_bytes.saturating_sub(REPLAYABLE_BYTES) - before;
         let is_over_budget =
             added > 0 && budget.0.fetch_add(added, Ordering::Relaxed) + added > TOTAL_MAX_BYTES;
         if is_over_budget || self.recorded_bytes > RECORDED_MAX_BYTES || recorded.len() == FRAMES_MAX {
@@ -110,7 +110,7 @@ impl Source {
 
     fn discard(&mut self) {
         self.recorded = None;
-        let counted = std::mem::take(&mut self.recorded_bytes).saturating_sub(UNCOUNTED_BYTES);
+        let counted = std::mem::take(&mut self.recorded_bytes).saturating_sub(REPLAYABLE_BYTES);
         if let Some(budget) = self.budget.as_ref().filter(|_| counted > 0) {
             budget.0.fetch_sub(counted, Ordering::Relaxed);
         }

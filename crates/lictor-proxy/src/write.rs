@@ -4,16 +4,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use hyper::header::HeaderValue;
 use hyper::{Request, Response, StatusCode};
 use lictor_http_transport::RequestProgress;
 use lictor_node::{AttemptEnd, OutgoingWrite, RPC_HOLD_TIMEOUT, Verdict, WriteIdentity, hold_timeout};
 use lictor_proto::RaftId;
+use tokio_util::sync::CancellationToken;
 
 use crate::connection_pool::StreamPermit;
 use crate::http2_exchange::{UpstreamBody, WriteError};
-use crate::write_headers::{X_WRITE, encode_identity, take_attempt_end};
+use crate::write_headers::{X_APPLIED, X_WRITE, encode_identity, take_applied, take_attempt_end};
 use crate::{AttemptError, Body, ConnectionError, ForwardError, Guard, Proxy, ReplayBody, RequestClass};
-use crate::{box_body, forwarded_request};
+use crate::{RETRY_DELAY, box_body, forwarded_request};
 
 /// Some API clients half-close their connection just to mark the end of a request. A half-close therefore
 /// counts as a disconnect only after a forwarded write has been pending for this long, or before it is repeated.
@@ -39,6 +41,8 @@ pub struct ForwardedWrite {
     pub arrived: Instant,
     /// The state of the client's connection, if a disconnect shows only as a half-close.
     pub progress: Option<Arc<RequestProgress>>,
+    /// Whether a client agent sends the first attempt to the leader, if it has a direct path. The write must be repeatable.
+    pub is_for_leader: bool,
 }
 
 /// The source of the committed index that the identity of a write needs.
@@ -129,6 +133,14 @@ impl Proxy {
         attempts: &mut Attempts,
     ) -> Result<(Response<UpstreamBody>, AttemptEnd), ForwardError> {
         let (mut cluster, mut distant_since) = (None, None);
+        if attempts.forwarded.is_for_leader
+            && let Some((permit, abandoned)) = self.pool.acquire_direct()
+        {
+            cluster = self.destination.cluster();
+            if let Some(result) = self.write_directly(attempts, permit, abandoned).await? {
+                return Ok(result);
+            }
+        }
         loop {
             // A leader that has restarted declines an index from before its start, so each attempt asks for a newer one.
             if let WritesSince::Datacenter(name) = &attempts.forwarded.since
@@ -176,34 +188,100 @@ impl Proxy {
                 .await?;
                 continue;
             };
-            let error = match self.attempt(attempts, permit, identity, body).await {
-                Ok(mut response) => {
-                    // A server that got no identity has not marked its response.
-                    let end = identity.map_or(AttemptEnd::Completed, |_| {
-                        take_attempt_end(response.headers_mut())
-                    });
-                    match attempts.judge_response(server, response, end)? {
-                        Ok(response) => return Ok((response, end)),
-                        Err(error) => error,
-                    }
+            let left = self.destination.changed(server);
+            match attempts.send(permit, identity, body, left).await? {
+                Ok(result) => return Ok(result),
+                Err(error) => {
+                    self.before_retry(attempts.class, error, attempts.deadline)
+                        .await?;
                 }
-                Err(error) => attempts.judge_failure(server, error)?,
-            };
-            self.before_retry(attempts.class, error, attempts.deadline)
-                .await?;
+            }
         }
     }
 
-    /// Sends a write once. If it can be repeated, the attempt ends when this process leaves the server. Otherwise it lasts
-    /// for as long as the server is reachable.
-    async fn attempt(
+    /// Sends a write to the leader. Returns `None` if it must continue at the upstream server.
+    async fn write_directly(
         &self,
         attempts: &mut Attempts,
         permit: StreamPermit,
+        abandoned: CancellationToken,
+    ) -> Result<Option<(Response<UpstreamBody>, AttemptEnd)>, ForwardError> {
+        let forwarded = &mut attempts.forwarded;
+        let committed =
+            (self.destination.server()).and_then(|upstream| self.destination.writes_since(upstream));
+        let Some((committed, body)) =
+            committed.and_then(|committed| Some((committed, forwarded.body.rewind()?)))
+        else {
+            return Ok(None);
+        };
+        let Some(identity) = forwarded.write.start(Some(committed)) else {
+            return Ok(None);
+        };
+        // A renewal changes nothing that a read returns.
+        if !forwarded.write.is_idempotent() {
+            (forwarded.request.headers_mut()).insert(X_APPLIED, HeaderValue::from_static(""));
+        }
+        self.metrics.direct.inc();
+        let result = attempts
+            .send(permit, identity, body, abandoned.cancelled())
+            .await?;
+        // The upstream server has its own rate limit.
+        let is_over_limit = |(response, end): &(Response<_>, AttemptEnd)| {
+            *end == AttemptEnd::Refused
+                && matches!(
+                    response.status(),
+                    StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
+                )
+        };
+        if let Some((mut response, end)) = result.ok().filter(|result| !is_over_limit(result)) {
+            if let Some(applied) = take_applied(response.headers_mut()) {
+                self.destination.record_direct_write(applied);
+            }
+            return Ok(Some((response, end)));
+        }
+        attempts.forwarded.request.headers_mut().remove(X_APPLIED);
+        self.metrics.direct_fallbacks.inc();
+        // The client may have given up, and sent a newer write elsewhere. Its connection notices that during this pause, and
+        // cancels the repeat.
+        tokio::time::sleep(RETRY_DELAY).await;
+        Ok(None)
+    }
+}
+
+impl Attempts {
+    /// Makes one attempt. Returns the response if it is for the client, or else the reason to try again.
+    async fn send(
+        &mut self,
+        permit: StreamPermit,
         identity: Option<WriteIdentity>,
         body: ReplayBody,
+        left: impl Future<Output = ()>,
+    ) -> Result<Result<(Response<UpstreamBody>, AttemptEnd), ConnectionError>, ForwardError> {
+        let server = permit.server();
+        match self.exchange(permit, identity, body, left).await {
+            Ok(mut response) => {
+                // A server that got no identity has not marked its response.
+                let end = identity.map_or(AttemptEnd::Completed, |_| {
+                    take_attempt_end(response.headers_mut())
+                });
+                Ok(self
+                    .judge_response(server, response, end)?
+                    .map(|response| (response, end)))
+            }
+            Err(error) => self.judge_failure(server, error).map(Err),
+        }
+    }
+
+    /// Sends a write once. If it can be repeated, the attempt ends when this process has `left` the server. Otherwise it lasts
+    /// for as long as the server is reachable.
+    async fn exchange(
+        &mut self,
+        permit: StreamPermit,
+        identity: Option<WriteIdentity>,
+        body: ReplayBody,
+        left: impl Future<Output = ()>,
     ) -> Result<Response<UpstreamBody>, WriteError> {
-        let (forwarded, server) = (&attempts.forwarded, permit.server());
+        let forwarded = &self.forwarded;
         let mut request =
             forwarded_request::with_time_waited(forwarded.request.clone(), forwarded.arrived.elapsed());
         if let Some(value) = identity.as_ref().and_then(encode_identity) {
@@ -214,18 +292,16 @@ impl Proxy {
             tokio::select! {
                 biased;
                 result = &mut exchange => return result,
-                () = self.destination.changed(server) => {}
+                () = left => {}
             }
-            if attempts.forwarded.body.can_rewind() {
-                attempts.abandoned = Some(exchange).filter(|_| attempts.class == RequestClass::Blocking);
+            if self.forwarded.body.can_rewind() {
+                self.abandoned = Some(exchange).filter(|_| self.class == RequestClass::Blocking);
                 return Err(WriteError::NoResponse("lost connection to the server".to_owned()));
             }
         }
         exchange.await
     }
-}
 
-impl Attempts {
     /// Returns the response if it is for the client, or else the reason to try again.
     fn judge_response(
         &mut self,

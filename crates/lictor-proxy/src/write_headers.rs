@@ -11,6 +11,8 @@ use lictor_proto::LogIndex;
 pub(crate) const X_WRITE: HeaderName = HeaderName::from_static("x-lictor-write");
 /// How the attempt has ended. A response without this header is a refusal, whichever layer of the server has sent it.
 const X_ATTEMPT: HeaderName = HeaderName::from_static("x-lictor-attempt");
+/// In the response to a write on the direct path: the server's applied index. The request asks for it with an empty value.
+pub const X_APPLIED: HeaderName = HeaderName::from_static("x-lictor-applied");
 
 /// The length of the longest [`X_WRITE`].
 const IDENTITY_MAX_BYTES: usize = 85;
@@ -67,4 +69,15 @@ pub(crate) fn take_attempt_end(headers: &mut HeaderMap) -> AttemptEnd {
         Some(b"declined") => AttemptEnd::Declined,
         Some(_) => AttemptEnd::Lost,
     }
+}
+
+/// Removes [`X_APPLIED`] from a response, and returns its value.
+pub(crate) fn take_applied(headers: &mut HeaderMap) -> Option<LogIndex> {
+    headers
+        .remove(X_APPLIED)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()
+        .map(LogIndex)
 }

@@ -216,6 +216,7 @@ async fn send(proxy: &Proxy, request: &ForwardedRequest, body: Option<Bytes>) ->
                 since: WritesSince::Omitted,
                 arrived: Instant::now(),
                 progress: None,
+                is_for_leader: false,
             };
             let result = proxy.write(RequestClass::Small, write, None).await;
             result.map(|(response, _)| response)

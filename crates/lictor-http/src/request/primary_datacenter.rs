@@ -164,6 +164,7 @@ async fn send(
         since: WritesSince::Destination,
         arrived: Instant::now(),
         progress: None,
+        is_for_leader: false,
     };
     let (response, _) = (pool.proxy.write(class, write, None).await).inspect_err(|_| pool.failures.inc())?;
     let (head, body) = response.into_parts();

@@ -21,7 +21,7 @@ use lictor_node::{
 use lictor_proxy::{
     BodyBudget, ForwardError, ForwardedRequest, ForwardedWrite, Proxy, ReplayBody, RequestClass,
 };
-use lictor_proxy::{WritesSince, X_ORIGIN_DATACENTER, X_ORIGIN_NODE, attempt_header};
+use lictor_proxy::{WritesSince, X_APPLIED, X_ORIGIN_DATACENTER, X_ORIGIN_NODE, attempt_header};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
 use tokio::sync::Semaphore;
 
@@ -122,7 +122,7 @@ impl Diverter {
                 .arrived
                 .checked_sub(ctx.waited())
                 .unwrap_or(request.arrived);
-            for name in [X_BASE, X_ABOVE_RPC_RATE, X_SIZE_LIMITS] {
+            for name in [X_BASE, X_ABOVE_RPC_RATE, X_SIZE_LIMITS, X_APPLIED] {
                 // The copy must not keep hyper's buffer allocated.
                 if let Some(Ok(value)) = parts
                     .headers
@@ -243,6 +243,7 @@ impl Diversion {
             since: WritesSince::Destination,
             arrived: self.request.arrived,
             progress: write.progress,
+            is_for_leader: false,
         };
         let result = proxy.write(self.class, forwarded, Some(room)).await;
         let end = match &result {

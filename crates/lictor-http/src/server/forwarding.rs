@@ -12,10 +12,11 @@ use lictor_http_transport::{Caller, UnreadBody};
 use lictor_node::{AttemptEnd, Consistency, OutgoingWrite};
 use lictor_proto::go_compat;
 use lictor_proxy::{
-    ForwardError, ForwardedRequest, ForwardedWrite, Guard, ReplayBody, RequestClass, WritesSince,
-    attempt_header,
+    ForwardError, ForwardedRequest, ForwardedWrite, Guard, REPLAYABLE_BYTES, ReplayBody, RequestClass,
+    WritesSince, X_LAST_WRITE, attempt_header,
 };
 
+use super::direct_path;
 use super::last_results::{CachedRead, LastResults, TokenDigest};
 use super::list_bases::{ListBases, ListRequest};
 use super::other_datacenter::{self, X_TRANSLATE_ADDRESSES};
@@ -28,7 +29,7 @@ use crate::request::datacenters::Pool;
 use crate::request::query_string::Query;
 use crate::request::rate_limit::X_ABOVE_RPC_RATE;
 use crate::request::read_options;
-use crate::request::route::{LIST_PARAMS, Repeat, Route, RunsOn};
+use crate::request::route::{BodyKind, LIST_PARAMS, Repeat, Route, RunsOn};
 use crate::response::body::Body;
 use crate::response::error::ApiError;
 use crate::response::quota::{CallerId, Quota};
@@ -166,6 +167,13 @@ impl Exchange {
         };
         let mut request =
             ForwardedRequest::new(parts, requested_wait(query).map(|wait| wait + grace), is_stale);
+        request.is_for_leader = !is_stale && direct_path::is_for_leader(route, Verb::Get, query, self.class);
+        if is_stale
+            && datacenter.is_none()
+            && let Some(index) = self.pool.proxy.last_write()
+        {
+            request.set_header(X_LAST_WRITE, index);
+        }
         if self.pool.datacenter.is_some() {
             other_datacenter::add_origin(&mut request, parts, &outgoing.caller);
         }
@@ -218,6 +226,17 @@ impl Exchange {
         } = outgoing;
         let (route, query) = (self.route, query_of(&parts));
         let repeat = route.repeat(query);
+        let is_stale = route.body == BodyKind::Transaction
+            && matches!(read_options::consistency(query), Ok(Consistency::Stale));
+        let is_for_leader = !is_stale
+            && datacenter.is_none()
+            && body
+                .declared_len()
+                .is_some_and(|len| len <= REPLAYABLE_BYTES as u64)
+            && direct_path::is_for_leader(route, verb, query, self.class);
+        let last_write = (is_stale && datacenter.is_none())
+            .then(|| self.pool.proxy.last_write())
+            .flatten();
         if route.policy.rate.is_left_to_handler(verb, query)
             && self.api().admit_rate(caller.is_agent(), None).is_err()
         {
@@ -225,7 +244,7 @@ impl Exchange {
         }
         let received = other_datacenter::received_identity(caller, &parts.headers);
         let budget = (repeat != Repeat::Never).then(|| self.pool.bodies.clone());
-        let write = ForwardedWrite {
+        let mut write = ForwardedWrite {
             body: ReplayBody::new(body, budget),
             write: match repeat {
                 Repeat::Never => OutgoingWrite::at_most_once(),
@@ -243,7 +262,12 @@ impl Exchange {
             } else {
                 lictor_proxy::write_request(parts)
             },
+            is_for_leader,
         };
+        write
+            .request
+            .headers_mut()
+            .extend(last_write.map(|index| (X_LAST_WRITE, index)));
         let is_relayed = received.is_some();
         Box::pin(async move {
             let result = match self.admit().await {

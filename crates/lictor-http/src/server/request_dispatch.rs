@@ -21,6 +21,7 @@ use lictor_telemetry::request_trace;
 use super::Server;
 use super::admission;
 use super::audit;
+use super::direct_path;
 use super::diversion::{self, Diversion, Diverter};
 use super::forwarding::{Forwarder, Outgoing};
 use super::other_datacenter;
@@ -61,7 +62,7 @@ pub(crate) enum ResponseFuture {
     ),
     /// A request that this agent has forwarded to a server.
     Forwarded(BoxFuture<'static, Response<Body>>, Option<CorsHeaders>, Trace),
-    /// A response future of any other variant, wrapped so that the request is logged, or its body is read first.
+    /// A response future of any other variant, wrapped in further work such as logging, or reading the body first.
     Logged(BoxFuture<'static, Response<Body>>),
 }
 
@@ -135,7 +136,16 @@ struct RequestTiming {
 }
 
 /// Handles one request, with audit logging and debug logging if they are enabled.
-pub(crate) fn call(server: &Arc<Server>, mut request: Request<Incoming>, caller: &Caller) -> ResponseFuture {
+pub(crate) fn call(server: &Arc<Server>, request: Request<Incoming>, caller: &Caller) -> ResponseFuture {
+    direct_path::call(server, request, caller, call_with_datacenter)
+}
+
+/// Reads the body first if that names the request's datacenter.
+fn call_with_datacenter(
+    server: &Arc<Server>,
+    mut request: Request<Incoming>,
+    caller: &Caller,
+) -> ResponseFuture {
     if !other_datacenter::depends_on_body(&server.api, &request, caller) {
         return call_with_logs(server, request, caller);
     }

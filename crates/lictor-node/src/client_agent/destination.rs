@@ -11,6 +11,7 @@ use lictor_proto::{LogIndex, RaftId};
 use prost::Message as _;
 use uuid::Uuid;
 
+use crate::client_agent::direct_path::{DIRECT_TUNNEL, dial_delay};
 use crate::client_agent::server_connection::{RETRY_PAUSE, Upstream};
 use crate::federation::remote_datacenter::RemoteDatacenter;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
@@ -111,7 +112,7 @@ impl Destination {
     ///
     /// Returns an error if no server is available before the timeout or the stream cannot be opened.
     pub async fn open_tunnel(&self) -> Result<(RaftId, RawStream), NotSentReason> {
-        let (server, address, mut stream) = match &self.0 {
+        let (server, address, stream) = match &self.0 {
             Target::Upstream(upstream) => {
                 self.open_stream(upstream.wait_for_server().await, Some(&upstream.peers))
                     .await?
@@ -125,10 +126,18 @@ impl Destination {
                 (server.raft_id, server.address.into(), stream)
             }
         };
-        // A server closes the stream if this process is over its stream limit, so wait for its first bytes before sending
-        // a request.
+        Ok((server, self.await_greeting(server, &address, stream).await?))
+    }
+
+    /// Waits for a server's first bytes on a new tunnel. It closes the stream instead if this process is over its stream limit.
+    async fn await_greeting(
+        &self,
+        server: RaftId,
+        address: &str,
+        mut stream: RawStream,
+    ) -> Result<RawStream, NotSentReason> {
         match tokio::time::timeout(GREETING_TIMEOUT, stream.wait_for_data()).await {
-            Ok(Ok(())) => Ok((server, stream)),
+            Ok(Ok(())) => Ok(stream),
             Ok(Err(_)) if self.is_distant() => {
                 self.report_failure(server);
                 Err(NotSentReason::Unreachable(format!(
@@ -239,6 +248,69 @@ impl Destination {
             Target::Leader(_) => "No cluster leader".to_owned(),
             Target::Datacenter(datacenter) => datacenter.explain_outage(),
         }
+    }
+}
+
+/// A client agent's direct path to the leader. Other destinations have none.
+impl Destination {
+    fn agent(&self) -> Option<&Upstream> {
+        match &self.0 {
+            Target::Upstream(upstream) => Some(upstream),
+            Target::Leader(_) | Target::Datacenter(_) => None,
+        }
+    }
+
+    /// Returns the leader if the upstream server is a follower that reaches it, and the cluster applies a repeated write once.
+    pub fn direct_leader(&self) -> Option<RaftId> {
+        let agent = self.agent()?;
+        let leader = *agent.direct_leader.borrow();
+        leader.filter(|leader| agent.current_server().is_some_and(|upstream| upstream != *leader))
+    }
+
+    /// Waits until the upstream server names another leader than `known`, or `known` has become the upstream server.
+    ///
+    /// It keeps waiting while no leader is named. An overloaded leader also fails to confirm heartbeats, and would get all
+    /// requests in flight a second time.
+    pub async fn direct_leader_replaced(&self, known: RaftId) {
+        let Some(agent) = self.agent() else { return };
+        let (mut leaders, mut upstreams) = (agent.direct_leader.subscribe(), agent.current.subscribe());
+        // Neither wait can fail, because `self` keeps the senders.
+        tokio::select! {
+            _ = leaders.wait_for(|leader| leader.is_some_and(|leader| leader != known)) => {}
+            _ = upstreams.wait_for(|upstream| *upstream == Some(known)) => {}
+        }
+    }
+
+    /// Returns the random time to wait before [`Self::open_direct_tunnel`], so that the agents do not all dial a new leader at
+    /// once. It is at most 2.5 ms per agent in the cluster, and at most 25 s.
+    pub fn direct_dial_delay(&self) -> Duration {
+        dial_delay(self.agent().map_or(0, Upstream::agents))
+    }
+
+    /// Opens a tunnel to the HTTP API of `leader`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the leader is unknown, unreachable or full.
+    pub async fn open_direct_tunnel(&self, leader: RaftId) -> Result<RawStream, NotSentReason> {
+        let agent = self.agent().ok_or(NotSentReason::UnknownPeer)?;
+        let address = agent.address_of(leader).ok_or(NotSentReason::UnknownPeer)?;
+        let opening =
+            (agent.peers).open_bulk_stream_at(&address, leader, rpc_kind::AGENT_TUNNEL, DIRECT_TUNNEL);
+        self.await_greeting(leader, &address, opening.await?.into_raw())
+            .await
+    }
+
+    /// Records that the leader has applied a write from the direct path, at or below `index`.
+    pub fn record_direct_write(&self, index: LogIndex) {
+        if let Some(agent) = self.agent() {
+            agent.last_write.lock().record(index, Instant::now());
+        }
+    }
+
+    /// Returns the log index for which a stale read should wait, if this agent has just written on the direct path.
+    pub fn last_direct_write(&self) -> Option<LogIndex> {
+        self.agent()?.last_write.lock().get(Instant::now())
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lictor_peer::{NotSentReason, RpcError};
+use lictor_proto::LogIndex;
 use lictor_proto::v1::{DnsLookup, DnsLookupReply};
 use prost::Message as _;
 
@@ -17,10 +18,19 @@ const LOOKUP_TIMEOUT: Duration = RPC_HOLD_TIMEOUT.saturating_add(Duration::from_
 /// Sends `lookup` until a server responds. Returns `None` at the timeout, or once all servers are unreachable.
 pub(crate) async fn forward(upstream: &Upstream, lookup: &DnsLookup) -> Option<DnsLookupReply> {
     let deadline = Instant::now() + LOOKUP_TIMEOUT;
+    let last_write = upstream.last_write.lock().get(Instant::now());
+    let request = match last_write.filter(|_| lookup.max_stale_ms.is_some() && lookup.datacenter.is_empty()) {
+        Some(LogIndex(last_write_index)) => DnsLookup {
+            last_write_index,
+            ..lookup.clone()
+        }
+        .encode_to_vec(),
+        None => lookup.encode_to_vec(),
+    };
     let response = tokio::select! {
         biased;
         () = upstream.isolated() => None,
-        response = retry(upstream, lookup.encode_to_vec().into(), deadline) => response,
+        response = retry(upstream, request.into(), deadline) => response,
         () = tokio::time::sleep_until(deadline.into()) => None,
     };
     DnsLookupReply::decode(response?).ok()

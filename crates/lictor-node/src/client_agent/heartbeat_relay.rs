@@ -118,7 +118,7 @@ impl HeartbeatRelay {
     }
 
     /// Returns the leader. A server whose Raft thread has stalled knows a newer one only from its probes.
-    fn leader(&self) -> Option<RaftId> {
+    pub(super) fn leader(&self) -> Option<RaftId> {
         self.replica.lags_behind().or_else(|| self.replica.leader())
     }
 

@@ -32,6 +32,7 @@ use prost::Message as _;
 use tokio::sync::{Notify, watch};
 use uuid::Uuid;
 
+use crate::client_agent::direct_path::LastWrite;
 use crate::client_agent::enrollment::Enrollment;
 use crate::client_agent::event_deduplicator::EventDeduplicator;
 use crate::client_agent::large_reply;
@@ -42,8 +43,8 @@ use crate::membership::join_addresses::JoinAddresses;
 use crate::membership::join_command::join_each_address;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::{leader_reply, rpc_kind};
-pub(super) use server_search::spread;
-use server_search::{Candidate, Previous, SearchState, random_up_to, search_while_suspect};
+use server_search::{Candidate, Previous, SearchState, search_while_suspect};
+pub(super) use server_search::{random_up_to, spread};
 
 /// Interval between heartbeats to the upstream server.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -121,6 +122,9 @@ pub(crate) struct Upstream {
     ranking: RandomState,
     /// The current upstream server.
     pub(super) current: watch::Sender<Option<RaftId>>,
+    /// The leader that the latest heartbeat response has named for the direct path.
+    pub(super) direct_leader: watch::Sender<Option<RaftId>>,
+    pub(super) last_write: Mutex<LastWrite>,
     /// Whether the last attempt to connect to each known server failed.
     is_isolated: watch::Sender<bool>,
     /// The time at which the last heartbeat that reached the leader was sent.
@@ -194,6 +198,8 @@ impl Upstream {
             servers: Mutex::default(),
             ranking: RandomState::new(),
             current: watch::Sender::new(None),
+            direct_leader: watch::Sender::new(None),
+            last_write: Mutex::default(),
             is_isolated: watch::Sender::new(false),
             leader_contact: watch::Sender::new(Instant::now()),
             is_leader_lost: watch::Sender::new(false),
@@ -246,6 +252,16 @@ impl Upstream {
     /// Returns the servers that this client agent knows.
     pub(crate) fn known_servers(&self) -> Vec<ServerRow> {
         self.servers.lock().values().cloned().collect()
+    }
+
+    /// Returns the address of a server in [`Self::known_servers`].
+    pub(super) fn address_of(&self, server: RaftId) -> Option<String> {
+        self.servers.lock().get(&server.0).map(address)
+    }
+
+    /// Returns the number of live agents in the cluster, as last reported.
+    pub(super) fn agents(&self) -> u32 {
+        self.search.lock().agents
     }
 
     /// Returns whether a server has ever accepted this agent. One that has just bootstrapped lists no servers.
@@ -722,6 +738,9 @@ impl Upstream {
             let servers = std::mem::take(&mut reply.servers).into_iter();
             *self.servers.lock() = servers.map(|server| (server.raft_id, server)).collect();
         }
+        let leader = (reply.direct_leader_id != 0).then_some(RaftId(reply.direct_leader_id));
+        self.direct_leader
+            .send_if_modified(|known| std::mem::replace(known, leader) != leader);
         let rows = reply.rows.take();
         self.update_local_node(
             &reply,

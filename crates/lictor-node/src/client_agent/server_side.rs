@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::client_agent::direct_path::DIRECT_TUNNEL;
 use crate::client_agent::heartbeat_relay::HeartbeatRelay;
 use crate::client_agent::large_reply;
 use crate::client_agent::ownership::{self, AgentId, Conflict, Ownership};
@@ -277,7 +278,12 @@ impl AgentService {
 
     /// Handles [`rpc_kind::AGENT_TUNNEL`] and [`rpc_kind::WAN_TUNNEL`]. An agent's name appears in the audit log and is the
     /// default node of new sessions, so the tunnel is refused if the name belongs to another node.
-    pub(crate) async fn serve_tunnel(&self, remote: &RemotePeer, stream: BulkStream) {
+    pub(crate) async fn serve_tunnel(&self, remote: &RemotePeer, header: &[u8], stream: BulkStream) {
+        // With too few file descriptors, the agents of other servers would use up the room of this server's own agents, which
+        // could then no longer renew sessions.
+        if header == DIRECT_TUNNEL && !self.replica.connections.has_room_for_all_agents() {
+            return;
+        }
         let agent = &remote.identity;
         let may_exchange_keys =
             remote.has_cluster_key || self.transport.peers().and_then(Peers::keys).is_none();
@@ -292,6 +298,24 @@ impl AgentService {
         self.registry
             .serve_tunnel(remote, may_exchange_keys, peer, stream.into_raw())
             .await;
+    }
+
+    /// Handles [`rpc_kind::DNS_LOOKUP`].
+    pub(crate) fn handle_dns_lookup(
+        self: &Arc<Self>,
+        from: &Arc<RemotePeer>,
+        lookup: DnsLookup,
+    ) -> BoxFuture<'static, Bytes> {
+        let (this, from) = (Arc::clone(self), Arc::clone(from));
+        Box::pin(async move {
+            let Some(handler) = this.registry.dns_handler.get() else {
+                return Bytes::new();
+            };
+            this.replica
+                .wait_for_last_write(LogIndex(lookup.last_write_index), None)
+                .await;
+            handler(Some(&from.identity.name), lookup).await
+        })
     }
 
     fn ownership(&self, agent: &Identity) -> Result<Ownership, Conflict> {
@@ -497,13 +521,18 @@ impl AgentService {
         let rows = (indexes.node_index != node_index).then(|| inline_rows(&view, &agent.node));
         let connections = &self.replica.connections;
         let (agents, api) = (connections.agents(), connections.usage(ConnectionClass::Api));
+        let writes_since = self.replica.writes_since();
+        // An attempt on the direct path can be lost, so the cluster must be able to repeat it.
+        let direct_leader =
+            (self.heartbeats.leader()).filter(|_| decision.is_some() && writes_since.is_some());
         let reply = AgentHeartbeatReply {
             cluster_id: cluster.cluster_id,
             servers: self.replica.membership().servers().cloned().collect(),
             leader_notified: decision.is_some(),
             agents: u32::try_from(agents).unwrap_or(u32::MAX),
             is_full: api.open >= api.limit,
-            writes_since: self.replica.writes_since().map(|since| since.0),
+            writes_since: writes_since.map(|since| since.0),
+            direct_leader_id: direct_leader.map_or(0, |leader| leader.0),
             is_lagging: self.replica.lags_behind().is_some(),
             duplicate_address: decision
                 .filter(|decision| decision.has_duplicate)

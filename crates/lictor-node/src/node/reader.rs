@@ -121,6 +121,17 @@ impl NodeReader {
         self.subsystems().proposer.remembered_outcome().await
     }
 
+    /// Returns the index of the last log entry that is visible to readers on this server.
+    pub fn applied_index(&self) -> LogIndex {
+        self.replica().raft_status.applied_index()
+    }
+
+    /// Waits until this server has applied a client agent's write at `index`, for at most half a second and at most `limit`.
+    /// Returns at once if the server is known to lag.
+    pub async fn wait_for_last_write(&self, index: LogIndex, limit: Option<Duration>) {
+        self.replica().wait_for_last_write(index, limit).await;
+    }
+
     /// Returns the current Raft status of this server.
     pub fn status(&self) -> Status {
         self.replica().status()

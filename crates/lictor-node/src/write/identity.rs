@@ -163,6 +163,11 @@ impl OutgoingWrite {
         identity.is_some() || self.mode == Mode::Idempotent
     }
 
+    /// Returns whether the write may take effect any number of times.
+    pub fn is_idempotent(&self) -> bool {
+        self.mode == Mode::Idempotent
+    }
+
     /// Returns whether another process has chosen the identity of the write.
     pub fn is_relayed(&self) -> bool {
         self.attempts.is_relayed()

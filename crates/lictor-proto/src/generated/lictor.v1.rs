@@ -2494,6 +2494,10 @@ pub struct AgentHeartbeatReply {
     /// True if the responder trails the leader by more than half a second.
     #[prost(bool, tag = "16")]
     pub is_lagging: bool,
+    /// The Raft ID of the leader, to which the agent may send requests directly. 0 if the heartbeat has not reached
+    /// the leader, or if the cluster does not deduplicate writes.
+    #[prost(uint64, tag = "17")]
+    pub direct_leader_id: u64,
 }
 /// A command that a client agent proposes for its own node, with the token that authorizes it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2553,6 +2557,9 @@ pub struct DnsLookup {
     /// The datacenter that executes the lookup; empty for the receiver's own.
     #[prost(string, tag = "11")]
     pub datacenter: ::prost::alloc::string::String,
+    /// The log index of a client agent's last write at the leader, for which a stale lookup waits briefly; 0 if there is none.
+    #[prost(uint64, tag = "12")]
+    pub last_write_index: u64,
     #[prost(oneof = "dns_lookup::Subject", tags = "1, 2, 3, 4, 10")]
     pub subject: ::core::option::Option<dns_lookup::Subject>,
 }

@@ -70,6 +70,16 @@ impl Source for ApiState {
         for encode in &*self.metric_sources.lock() {
             encode(encoder);
         }
+        encoder.counter(
+            "lictor.client.direct_requests_total",
+            "Total number of requests that this client agent sent to the leader instead of its upstream server.",
+            self.forwarding.direct.get(),
+        );
+        encoder.counter(
+            "lictor.client.direct_fallbacks_total",
+            "Total number of requests that this client agent sent to the leader, and then repeated at its upstream server.",
+            self.forwarding.direct_fallbacks.get(),
+        );
         let refused = self.rate_limiter.exceeded_total() + self.forwarding.refused.get();
         self.metrics.export_rpcs(encoder, !self.node.is_client(), refused);
         encoder.counters(

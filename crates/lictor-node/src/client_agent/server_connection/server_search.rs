@@ -76,7 +76,7 @@ pub(super) struct SearchState {
     /// The committed index in that response, if the server deduplicates writes.
     pub(super) writes_since: Option<LogIndex>,
     /// The number of live agents in the cluster, according to that response.
-    agents: u32,
+    pub(super) agents: u32,
     /// The time that this response took.
     latency: Duration,
     /// The number of responses whose heartbeat has reached the leader.
@@ -219,7 +219,7 @@ fn order_for_search(servers: &mut [ServerRow], previous: Previous) {
 }
 
 /// Returns a random duration of at most `max`.
-pub(super) fn random_up_to(max: Duration) -> Duration {
+pub(in crate::client_agent) fn random_up_to(max: Duration) -> Duration {
     fraction_of(max, RandomState::new().hash_one(()))
 }
 

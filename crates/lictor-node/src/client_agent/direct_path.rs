@@ -1,0 +1,92 @@
+//! The node's part of the direct path, on which a client agent sends requests to the leader instead of its upstream server.
+//! `lictor-proxy` owns the connection.
+//!
+//! The upstream server names the leader in each heartbeat response. It does not see the writes on the direct path, and may
+//! apply one after the client has its response. Stale reads therefore name the agent's last write, and wait briefly for it.
+
+use std::time::{Duration, Instant};
+
+use lictor_proto::LogIndex;
+
+use crate::client_agent::server_connection::{random_up_to, spread};
+use crate::published_state::Replica;
+
+/// The header of a tunnel on the direct path. Other tunnels have an empty one.
+pub(crate) const DIRECT_TUNNEL: &[u8] = b"direct";
+/// The longest time that a stale read waits for its agent's last write.
+const LAST_WRITE_WAIT_MAX: Duration = Duration::from_millis(500);
+/// How long stale reads name a write. A server that has not applied it by then lags or is cut off, and would delay them all.
+const LAST_WRITE_KEPT_FOR: Duration = Duration::from_secs(2);
+
+/// The highest log index among an agent's recent writes on the direct path.
+#[derive(Debug, Default)]
+pub(super) struct LastWrite(Option<(LogIndex, Instant)>);
+
+impl LastWrite {
+    /// Records a write that the leader has applied at or below `index`.
+    pub(super) fn record(&mut self, index: LogIndex, now: Instant) {
+        // Responses can overtake each other. After `lictor recover`, the higher index expires.
+        if self.get(now) <= Some(index) {
+            self.0 = Some((index, now));
+        }
+    }
+
+    pub(super) fn get(&self, now: Instant) -> Option<LogIndex> {
+        let (index, at) = self.0?;
+        (now.duration_since(at) < LAST_WRITE_KEPT_FOR).then_some(index)
+    }
+}
+
+/// Returns the random time that one of `agents` waits before it dials the leader.
+///
+/// After a failover, the agents of the failed server must find another one first. With 10,000 agents, they have 5 seconds for
+/// that. The others dial during the next 20 seconds.
+pub(super) fn dial_delay(agents: u32) -> Duration {
+    2 * spread(agents) + random_up_to(8 * spread(agents))
+}
+
+impl Replica {
+    /// Waits until this server has applied a client agent's last write, for at most half a second and at most `limit`. Returns
+    /// at once if the server is known to lag.
+    pub(crate) async fn wait_for_last_write(&self, index: LogIndex, limit: Option<Duration>) {
+        let timeout = limit.map_or(LAST_WRITE_WAIT_MAX, |limit| limit.min(LAST_WRITE_WAIT_MAX));
+        if self.raft_status.applied_index() < index && self.lags_behind().is_none() {
+            // In any case, the read then returns the state that this server has.
+            let _ = tokio::time::timeout(timeout, self.raft_status.wait_applied(index)).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_write_is_the_highest_recent_index() {
+        let (mut last, start) = (LastWrite::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+
+        last.record(LogIndex(9), at(0));
+        last.record(LogIndex(8), at(1));
+        assert_eq!([last.get(at(1)), last.get(at(2))], [Some(LogIndex(9)), None]);
+
+        last.record(LogIndex(3), at(2));
+        assert_eq!(last.get(at(2)), Some(LogIndex(3)));
+    }
+
+    #[test]
+    fn large_fleet_dials_a_new_leader_late_and_slowly() {
+        let mut dials_by_second = [0; 25];
+
+        for _ in 0..10_000 {
+            dials_by_second[usize::try_from(dial_delay(10_000).as_secs()).unwrap()] += 1;
+        }
+
+        assert_eq!(dials_by_second[..5], [0; 5]);
+        assert!(
+            dials_by_second.iter().all(|dials| *dials < 700),
+            "{dials_by_second:?}"
+        );
+        assert!(dial_delay(10) <= Duration::from_millis(25));
+    }
+}

@@ -1,0 +1,286 @@
+//! A client agent's connection to the leader, which saves a round trip for the requests that only the leader can answer.
+//!
+//! ```text
+//! closed ── two requests ──> opening: random delay, dial ──> open ── idle, or another leader ──> closed
+//!    ^                               │ refused or unreachable    │ lost, or a ping is late
+//!    └─────────── back-off ──────────┴───────────────────────────┘
+//! ```
+//!
+//! The path is only an optimization. No request waits for it to open, and the requests in flight continue at the upstream
+//! server when it closes. A leader that is slow but responds to pings keeps them, because a repeat would add to its load.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use h2::{Ping, PingPong};
+use lictor_node::Destination;
+use lictor_proto::RaftId;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    ConnPool, ConnUsage, IDLE_TIMEOUT, PING_INTERVAL, PooledConn, RequestClass, StreamPermit, handshake,
+};
+
+const CLASS: RequestClass = RequestClass::Small;
+/// How long requests wait without any response before the agent pings the leader.
+const PING_AFTER: Duration = Duration::from_millis(100);
+/// How long a ping may take on a link without delay. The requests of a paused leader thus move at about the time at which its
+/// successor is elected.
+const PING_TIMEOUT: Duration = Duration::from_millis(400);
+/// The most that a slow link adds to [`PING_TIMEOUT`].
+const PING_ALLOWANCE_MAX: Duration = Duration::from_secs(1);
+/// The delay after a first failure. It doubles with each further one, up to [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+
+/// The state of the path.
+#[derive(Debug, Default)]
+pub(super) struct DirectPath {
+    phase: Phase,
+    schedule: DialSchedule,
+}
+
+#[derive(Debug, Default)]
+enum Phase {
+    #[default]
+    Closed,
+    Opening,
+    Open(Arc<PooledConn>, Arc<Signals>),
+}
+
+/// The state that the task of a connection shares with its requests.
+#[derive(Debug, Default)]
+struct Signals {
+    /// Notified by each request.
+    used: Notify,
+    /// Cancelled when the requests must continue at the upstream server.
+    abandoned: CancellationToken,
+}
+
+/// Decides when to dial the leader.
+#[derive(Debug, Default)]
+struct DialSchedule {
+    last_request: Option<Instant>,
+    /// The leader at which the path has last failed, the time, and the delay until the next attempt.
+    failure: Option<(RaftId, Instant, Duration)>,
+}
+
+/// The task that opens and drives one connection.
+struct Driver {
+    pool: Weak<ConnPool>,
+    destination: Destination,
+    leader: RaftId,
+    signals: Arc<Signals>,
+    usage: Arc<ConnUsage>,
+    /// Separate from the pool's count. A blocking query would otherwise keep waiting for a silent upstream server for as long as
+    /// the leader responds.
+    responses: Arc<AtomicU64>,
+    /// Whether this task has yet to close the path.
+    is_current: AtomicBool,
+}
+
+impl ConnPool {
+    /// Acquires a permit at the leader if the direct path is open and has room. Otherwise may open the path for later requests.
+    ///
+    /// The request must continue at the upstream server if the token is cancelled before its response has arrived.
+    pub(crate) fn acquire_direct(self: &Arc<Self>) -> Option<(StreamPermit, CancellationToken)> {
+        let leader = self.destination.direct_leader()?;
+        let path = &mut *self.direct.lock();
+        match &path.phase {
+            Phase::Open(conn, signals) if conn.key_generation != self.destination.key_generation() => {
+                signals.abandoned.cancel();
+            }
+            Phase::Open(conn, signals) => {
+                let has_room = conn.usage.open() < self.limits(CLASS).streams as usize;
+                // Acquiring a permit at the upstream server keeps that connection open too. Otherwise, all agents would have to
+                // dial their servers at once when the leader fails.
+                if conn.server == leader && has_room && self.try_acquire(CLASS).is_some() {
+                    signals.used.notify_one();
+                    return Some((self.permit_on(conn), signals.abandoned.clone()));
+                }
+            }
+            Phase::Closed => {
+                if path.schedule.record_request(leader, Instant::now()) {
+                    path.phase = Phase::Opening;
+                    self.runtime.spawn(Driver::new(self, leader).run());
+                }
+            }
+            Phase::Opening => {}
+        }
+        None
+    }
+}
+
+impl DialSchedule {
+    /// Records a request that finds the path closed, and returns whether to dial. A connection would idle out before the next
+    /// request of an agent that sends them more rarely.
+    fn record_request(&mut self, leader: RaftId, now: Instant) -> bool {
+        let is_frequent = (self.last_request.replace(now)).is_some_and(|last| now - last < IDLE_TIMEOUT);
+        let is_backing_off =
+            (self.failure).is_some_and(|(failed, at, delay)| failed == leader && now - at < delay);
+        is_frequent && !is_backing_off
+    }
+
+    /// Records a failure, and returns whether it is the first of a series.
+    ///
+    /// A successful dial does not end the series. A link that passes handshakes but drops large packets would otherwise delay
+    /// requests every second.
+    fn record_failure(&mut self, leader: RaftId, now: Instant) -> bool {
+        let earlier =
+            (self.failure).filter(|(failed, at, _)| *failed == leader && now - *at < 3 * BACKOFF_MAX);
+        let delay = earlier.map_or(BACKOFF_MIN, |(.., delay)| BACKOFF_MAX.min(2 * delay));
+        self.failure = Some((leader, now, delay));
+        earlier.is_none()
+    }
+}
+
+impl Driver {
+    fn new(pool: &Arc<ConnPool>, leader: RaftId) -> Self {
+        Self {
+            pool: Arc::downgrade(pool),
+            destination: pool.destination.clone(),
+            leader,
+            signals: Arc::default(),
+            usage: Arc::default(),
+            responses: Arc::default(),
+            is_current: true.into(),
+        }
+    }
+
+    async fn run(self) {
+        let superseded = async {
+            tokio::select! {
+                () = self.destination.direct_leader_replaced(self.leader) => {}
+                () = self.signals.abandoned.cancelled() => {}
+            }
+        };
+        let mut connection = pin!(self.connect_and_drive());
+        tokio::select! {
+            biased;
+            () = superseded => self.close(None),
+            result = &mut connection => return self.close(result.err().as_deref()),
+        }
+        // A response that has begun to reach its client cannot be repeated, so let it finish.
+        if self.usage.open() > 0 {
+            drop(connection.await);
+        }
+    }
+
+    /// Opens the path, and returns once the connection is no longer needed. Returns the reason if it fails.
+    async fn connect_and_drive(&self) -> Result<(), String> {
+        sleep(self.destination.direct_dial_delay()).await;
+        let (dialed, key_generation) = (Instant::now(), self.destination.key_generation());
+        let stream = self.destination.open_direct_tunnel(self.leader).await;
+        let handshake = handshake(stream.map_err(|error| error.to_string())?, CLASS.limits(false));
+        let (sender, mut connection) = handshake.await.map_err(|error| error.to_string())?;
+        let (pings, unused) = (connection.ping_pong(), CancellationToken::new());
+        let conn = Arc::new(PooledConn {
+            server: self.leader,
+            key_generation,
+            class: CLASS,
+            usage: Arc::clone(&self.usage),
+            responses: Arc::clone(&self.responses),
+            sender,
+            _close_guard: unused.clone().drop_guard(),
+        });
+        if let Some(pool) = self.pool.upgrade() {
+            pool.direct.lock().phase = Phase::Open(conn, Arc::clone(&self.signals));
+            tracing::debug!(leader_id = %self.leader, "opened a direct connection to the leader");
+        }
+        let ping_timeout = PING_TIMEOUT + dialed.elapsed().min(PING_ALLOWANCE_MAX);
+        tokio::select! {
+            biased;
+            ended = connection => Err(ended.err().map_or_else(|| "connection closed".to_owned(), |error| error.to_string())),
+            () = unused.cancelled() => Ok(()),
+            result = self.ping_while_waiting(pings, ping_timeout) => result,
+        }
+    }
+
+    /// Pings the leader whenever requests get no response, and closes the path if a ping is late. Returns once the connection is
+    /// idle, or fails once it is dead.
+    async fn ping_while_waiting(
+        &self,
+        pings: Option<PingPong>,
+        ping_timeout: Duration,
+    ) -> Result<(), String> {
+        let mut pings = pings.ok_or("the connection cannot be pinged")?;
+        while self.usage.open() > 0 || timeout(IDLE_TIMEOUT, self.signals.used.notified()).await.is_ok() {
+            let before = self.responses.load(Ordering::Relaxed);
+            sleep(PING_AFTER).await;
+            if self.usage.open() == 0 || self.responses.load(Ordering::Relaxed) != before {
+                continue;
+            }
+            let mut pong = pin!(pings.ping(Ping::opaque()));
+            let pong = if let Ok(pong) = timeout(ping_timeout, &mut pong).await {
+                pong
+            } else {
+                self.close(Some("ping timeout"));
+                // On a slow link, the pong may only be queued behind a large value that a client is still receiving.
+                timeout(PING_INTERVAL, pong).await.map_err(|_| "ping timeout")?
+            };
+            pong.map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// Closes the path, and moves its requests to the upstream server. Only the first call has an effect.
+    fn close(&self, failure: Option<&str>) {
+        self.signals.abandoned.cancel();
+        let Some(pool) = self
+            .pool
+            .upgrade()
+            .filter(|_| self.is_current.swap(false, Ordering::Relaxed))
+        else {
+            return;
+        };
+        let mut path = pool.direct.lock();
+        path.phase = Phase::Closed;
+        if let Some(error) = failure
+            && path.schedule.record_failure(self.leader, Instant::now())
+        {
+            tracing::info!(
+                leader_id = %self.leader,
+                error,
+                "failed to reach the leader directly; requests go through the upstream server meanwhile"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEADER: RaftId = RaftId(1);
+
+    #[test]
+    fn only_a_second_request_within_the_idle_timeout_dials() {
+        let (mut schedule, start) = (DialSchedule::default(), Instant::now());
+
+        let dials = [0, 40, 80, 100]
+            .map(|seconds| schedule.record_request(LEADER, start + Duration::from_secs(seconds)));
+
+        assert_eq!(dials, [false, false, false, true]);
+    }
+
+    #[test]
+    fn unreachable_leader_is_dialed_ever_more_rarely_and_its_successor_at_once() {
+        let (mut schedule, start) = (DialSchedule::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+
+        let dials = (0..200).filter(|&second| {
+            let is_due = schedule.record_request(LEADER, at(second));
+            if is_due {
+                assert_eq!(schedule.record_failure(LEADER, at(second)), second == 1);
+            }
+            is_due
+        });
+
+        assert_eq!(dials.collect::<Vec<_>>(), [1, 2, 4, 8, 16, 32, 64, 124, 184]);
+        assert!(schedule.record_request(RaftId(2), at(200)));
+    }
+}
