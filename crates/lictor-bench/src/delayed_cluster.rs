@@ -20,7 +20,7 @@ use crate::metrics::{Metric, Sample};
 use crate::phase::Phase;
 use crate::scenario_runner::{SETTLE_TIME, percentiles};
 use crate::server_process::{Binary, Ports, Product, Server, ServerMode};
-use crate::wan_link::{ROUND_TRIP, WanLink};
+use crate::wan_link::{Host, ROUND_TRIP, WanLink};
 use crate::workloads::create_sessions;
 
 const LAN_ROUND_TRIP: Duration = Duration::from_millis(1);
@@ -75,9 +75,7 @@ impl DelayedCluster {
             );
             let agent = agent?.ready()?;
             // Lictor's agent uses the server that it has joined. Consul's chooses any.
-            if binary.product != Product::Consul
-                || !link.is_connected(&link.remote[leader], placements[leader].1.server)?
-            {
+            if binary.product != Product::Consul || !sends_to(&agent, &link, &link.remote[leader])? {
                 return Ok(Self {
                     agent,
                     _cluster: cluster,
@@ -151,6 +149,16 @@ impl Bench {
         });
         cluster.link.verify()
     }
+}
+
+/// Returns whether `agent` forwards its requests to `host`. Consul's agent also keeps idle connections to other servers.
+fn sends_to(agent: &Server, link: &WanLink, host: &Host) -> Result<bool> {
+    const REQUESTS: u64 = 20;
+    let (before, mut connection) = (link.packets_sent(host)?, agent.connect()?);
+    for _ in 0..REQUESTS {
+        connection.round_trip(&request("GET", KEY, b""))?;
+    }
+    Ok(link.packets_sent(host)? >= before + REQUESTS)
 }
 
 /// Returns a script in `dir` that runs `binary` with fsyncs that take [`FSYNC_DELAY`] longer.

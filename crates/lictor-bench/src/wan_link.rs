@@ -139,10 +139,13 @@ impl WanLink {
         lock(&self.paths).get(&host.address).map_or(0, |path| path.bytes)
     }
 
-    /// Returns whether the origin has a TCP connection to a port of a remote host.
-    pub(crate) fn is_connected(&self, host: &Host, port: u16) -> Result<bool> {
-        let peer = SocketAddr::from((host.address, port));
-        Ok(self.network.flows(0)?.iter().any(|flow| flow.peer == peer))
+    /// Returns the number of packets that the origin has sent on its open TCP connections to a remote host.
+    pub(crate) fn packets_sent(&self, host: &Host) -> Result<u64> {
+        let flows = self.network.flows(0)?.into_iter();
+        Ok(flows
+            .filter(|flow| flow.peer.ip() == host.address)
+            .map(|flow| flow.packets_sent)
+            .sum())
     }
 
     /// Fails if the link has stopped relaying packets, which the servers cannot tell from a cut.
