@@ -92,18 +92,34 @@ impl<'a> Query<'a> {
     }
 
     fn raw_pairs(self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
-        self.0
-            .split(|b| *b == b'&')
-            .filter(|pair| !pair.is_empty())
-            .map(|pair| match pair.iter().position(|b| *b == b'=') {
-                Some(at) => (&pair[..at], &pair[at + 1..]),
-                None => (pair, &pair[pair.len()..]),
-            })
+        let mut rest = self.0;
+        std::iter::from_fn(move || {
+            while let [b'&', after @ ..] = rest {
+                rest = after;
+            }
+            if rest.is_empty() {
+                return None;
+            }
+            // A handler looks up dozens of names, and each lookup passes all values. Names are too short to gain from `memchr`.
+            let (name, after) = rest.split_at(
+                rest.iter()
+                    .position(|b| matches!(b, b'=' | b'&'))
+                    .unwrap_or(rest.len()),
+            );
+            rest = after;
+            let Some(after) = after.strip_prefix(b"=") else {
+                return Some((name, &after[..0]));
+            };
+            let value;
+            (value, rest) = after.split_at(memchr::memchr(b'&', after).unwrap_or(after.len()));
+            Some((name, value))
+        })
     }
 }
 
 fn is_name(key: &[u8], name: &[u8]) -> bool {
-    key == name || (key.iter().any(|b| matches!(b, b'%' | b'+')) && *unescape(key) == *name)
+    // An escape is longer than the byte that it stands for. No parameter's name has a space.
+    key == name || (key.len() > name.len() && key.contains(&b'%') && *unescape(key) == *name)
 }
 
 /// Percent-decodes a name or value, treating `+` as a space. Malformed escapes are left unchanged.
@@ -135,6 +151,17 @@ mod tests {
         assert_eq!(query.text("a").as_deref(), Some("b=c"));
         assert_eq!(query.text("ext").as_deref(), Some("/x y"));
         assert_eq!(query.all("index").count(), 2);
+    }
+
+    #[test]
+    fn names_and_values_may_be_empty() {
+        let pairs: Vec<_> = Query::new(b"&a&=b&&c=&=&d==&").raw_pairs().collect();
+
+        let expected = [("a", ""), ("", "b"), ("c", ""), ("", ""), ("d", "=")];
+        assert_eq!(
+            pairs,
+            expected.map(|(name, value)| (name.as_bytes(), value.as_bytes()))
+        );
     }
 
     #[test]

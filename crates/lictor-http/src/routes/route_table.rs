@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 use hyper::StatusCode;
 use lictor_metrics::{RouteLabel, UNMATCHED_ROUTE};
+use rustc_hash::FxBuildHasher;
 
 use crate::request::context::RequestContext;
 use crate::request::context::Verb::{self, Delete, Get, Post, Put};
@@ -266,7 +267,8 @@ pub(crate) static DEMO_ROUTES: [Route; DEMO_LISTED.len()] = numbered(DEMO_LISTED
 /// An upper bound on the length of a route's path.
 const LONGEST_PREFIX: usize = 64;
 
-static TABLE: LazyLock<HashMap<&'static [u8], &'static Route>> = LazyLock::new(|| {
+/// Requests add no entries, so the hash function need not resist collisions.
+static TABLE: LazyLock<HashMap<&'static [u8], &'static Route, FxBuildHasher>> = LazyLock::new(|| {
     ROUTES
         .iter()
         .map(|route| (route.path.as_bytes(), route))
