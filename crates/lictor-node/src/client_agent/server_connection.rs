@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
@@ -43,7 +43,7 @@ use crate::membership::join_addresses::JoinAddresses;
 use crate::membership::join_command::join_each_address;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::{leader_reply, rpc_kind};
-use server_search::{Candidate, Previous, SearchState, search_while_suspect};
+use server_search::{Candidate, Previous, SearchState, heartbeat_pause, search_while_suspect};
 pub(super) use server_search::{random_up_to, spread};
 
 /// Interval between heartbeats to the upstream server.
@@ -555,7 +555,7 @@ impl Upstream {
                     unrelayed = if reply.leader_notified { 0 } else { unrelayed + 1 };
                     lagging.send_modify(|count| *count = if reply.is_lagging { *count + 1 } else { 0 });
                     self.handle_heartbeat_reply(reply, sent).await;
-                    HEARTBEAT_INTERVAL
+                    heartbeat_pause(self.agents(), UNIX_EPOCH.elapsed().unwrap_or_default())
                 } else {
                     misses += 1;
                     RETRY_PAUSE

@@ -25,7 +25,7 @@ use prost::Message as _;
 use tokio::sync::{Notify, watch};
 use uuid::Uuid;
 
-use crate::client_agent::server_connection::{CONTACTS_MAX, HEARTBEAT_TIMEOUT, Upstream};
+use crate::client_agent::server_connection::{CONTACTS_MAX, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Upstream};
 
 /// How long the agent waits for one address to respond before it also tries the next.
 const PROBE_STAGGER: Duration = Duration::from_millis(200);
@@ -183,6 +183,16 @@ enum Failure {
 /// that long.
 pub(in crate::client_agent) fn spread(agents: u32) -> Duration {
     SPREAD_PER_AGENT.saturating_mul(agents).min(SPREAD_MAX)
+}
+
+/// Returns the pause until the next heartbeat of one of `agents`, which is 0.75 to 1 s. `now` is the time since the Unix epoch.
+///
+/// Waking an idle server costs more than a heartbeat does. Agents therefore keep to a few slots in each second of the wall
+/// clock, so that about twenty heartbeats arrive together. A wrong clock only forfeits that saving.
+pub(super) fn heartbeat_pause(agents: u32, now: Duration) -> Duration {
+    let slot = HEARTBEAT_INTERVAL / (agents / 20).clamp(4, 500);
+    let into_slot = Duration::from_nanos((now.subsec_nanos() % slot.subsec_nanos()).into());
+    HEARTBEAT_INTERVAL.saturating_sub(into_slot)
 }
 
 /// Runs `search` whenever `suspect` is notified, until it has a result. A new contact with the leader cancels a search: the
@@ -465,6 +475,24 @@ mod tests {
     use std::pin::pin;
 
     use super::*;
+
+    #[test]
+    fn heartbeats_keep_to_slots_whose_number_grows_with_the_cluster() {
+        for (agents, expected_slots) in [(0, 4), (100, 5), (10_000, 500), (u32::MAX, 500)] {
+            let mut slots = BTreeSet::new();
+            for now in (0..1000).map(Duration::from_millis) {
+                let due = now + heartbeat_pause(agents, now);
+                assert!((750..=1000).contains(&heartbeat_pause(agents, now).as_millis()));
+                let responded = due + Duration::from_millis(1);
+                assert_eq!(
+                    responded + heartbeat_pause(agents, responded),
+                    due + HEARTBEAT_INTERVAL
+                );
+                slots.insert(due);
+            }
+            assert_eq!(slots.len(), expected_slots);
+        }
+    }
 
     fn healthy_reply(agents: u32) -> AgentHeartbeatReply {
         AgentHeartbeatReply {
