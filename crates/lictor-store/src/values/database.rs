@@ -290,6 +290,9 @@ fn options(cache: &Cache, memtable_bytes: usize) -> Options {
     options.set_min_blob_size(1);
     options.set_blob_compression_type(DBCompressionType::Lz4);
     options.set_blob_cache(cache);
+    // Values that were written together lie next to each other, and lists and snapshots read them together. The kernel then
+    // reads ahead. It does not for scattered reads.
+    options.set_advise_random_on_open(false);
     // See `collector` for why RocksDB must not collect garbage itself.
     options.set_enable_blob_gc(false);
     // IDs ascend, so leveled compaction would move each tiny SST file down without ever merging it.
