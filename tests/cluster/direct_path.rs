@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lictor_tests::{
-    Client, Cluster, Network, NodeConfig, Server, ServerOptions, free_port, join_address, skip, wait_until,
+    Client, Cluster, NodeConfig, Server, ServerOptions, free_port, join_address, skip, wait_until,
 };
 use rustix::process::Signal;
 use serde_json::json;
@@ -14,8 +14,9 @@ use serde_json::json;
 use crate::client_agent_faults::{Pending, upstream};
 use crate::dns::dig_at;
 use crate::fault_injection_shim::with_shim;
-use crate::single_faults::{SERVERS, with_stallable_disks, without_failures};
-use crate::{FAST_PROMOTION_HCL, TIMEOUT, with_cluster};
+use crate::fleet::TUNNEL_CONNECTIONS;
+use crate::single_faults::{AGENT, SERVERS, with_agent_on_network, with_stallable_disks, without_failures};
+use crate::{TIMEOUT, with_cluster};
 
 const DIRECT: &str = "lictor_client_direct_requests_total";
 const FALLBACKS: &str = "lictor_client_direct_fallbacks_total";
@@ -31,17 +32,22 @@ int fsync(int fd) { return delayed("fsync", fd); }
 int fdatasync(int fd) { return delayed("fdatasync", fd); }
 "#;
 
-/// Starts an agent whose upstream server is `follower`, and waits until it has a direct path.
-fn start_agent(cluster: &Cluster, follower: usize, hcl: &str) -> Result<Server> {
+/// Starts an agent whose upstream server is `follower`.
+fn launch_agent(cluster: &Cluster, follower: usize, hcl: &str) -> Result<Server> {
     let mut node_config = NodeConfig::standalone()?;
     "web-1".clone_into(&mut node_config.name);
     node_config.retry_join = vec![join_address(cluster.server(follower).node_config())];
-    let agent = Server::start_with(ServerOptions {
+    Server::start_with(ServerOptions {
         node_config: Some(node_config),
         hcl: hcl.to_owned(),
         client: true,
         ..ServerOptions::default()
-    })?;
+    })
+}
+
+/// Like [`launch_agent`], but also waits until the agent has a direct path.
+fn start_agent(cluster: &Cluster, follower: usize, hcl: &str) -> Result<Server> {
+    let agent = launch_agent(cluster, follower, hcl)?;
     await_direct_path(&agent)?;
     Ok(agent)
 }
@@ -210,16 +216,28 @@ fn requests_on_the_direct_path_survive_a_pause_and_a_crash_of_the_leader() -> Re
 }
 
 #[test]
-fn requests_above_the_leaders_rate_limit_continue_at_the_upstream_server() -> Result<()> {
+fn rate_limits_end_the_direct_path_without_failing_a_request() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }
-    // Each server admits a burst of ten seconds at its rate.
-    let limits = r#"limits { request_limits { mode = "enforcing" read_rate = 10 write_rate = 10 } }"#;
-    Cluster::new(3, 3)?.with_hcl(limits).run_test(|cluster| {
-        cluster.start()?;
-        let agent = start_agent(cluster, leader_and_follower(cluster)?.1, "")?;
+    let file = tempfile::Builder::new().suffix(".hcl").tempfile()?;
+    Cluster::new(3, 3)?.run_test(|cluster| {
+        for number in SERVERS {
+            let flag = format!("-config-file={}", file.path().display());
+            cluster.launch_with(number, |options| options.args.push(flag))?;
+        }
+        cluster.await_ready()?;
+        let (leader, follower) = leader_and_follower(cluster)?;
+        let agent = start_agent(cluster, follower, "")?;
+        let reload = |number: usize, hcl: &str| {
+            std::fs::write(file.path(), hcl)?;
+            ensure!(cluster.server(number).put("/v1/agent/reload", "")?.status == 200);
+            anyhow::Ok(())
+        };
+        // Each server admits a burst of ten seconds at its rate.
+        let limits = r#"limits { request_limits { mode = "enforcing" read_rate = 10 write_rate = 10 } }"#;
 
+        reload(leader, limits)?;
         for method in ["PUT", "GET"] {
             let (fallbacks, mut client) = (agent.metric(FALLBACKS)?, agent.client());
             let deadline = Instant::now() + TIMEOUT;
@@ -229,42 +247,80 @@ fn requests_above_the_leaders_rate_limit_continue_at_the_upstream_server() -> Re
                 ensure!(Instant::now() < deadline, "the leader has refused no {method}");
             }
         }
+
+        reload(follower, limits)?;
+        wait_until(
+            "the agent to leave the leader's limit to its own clients",
+            TIMEOUT,
+            || {
+                let sent = agent.metric(DIRECT)?;
+                agent.get("/v1/kv/k")?;
+                Ok((agent.metric(DIRECT)? == sent).then_some(()))
+            },
+        )?;
+
+        reload(leader, "")?;
+        reload(follower, "")?;
+        await_direct_path(&agent)
+    })
+}
+
+#[test]
+fn upstream_connection_stays_open_while_all_requests_take_the_direct_path() -> Result<()> {
+    /// An unused connection is closed after at most a minute.
+    const BEYOND_IDLE_TIMEOUT: Duration = Duration::from_secs(62);
+    with_cluster(3, |cluster| {
+        let follower = leader_and_follower(cluster)?.1;
+        let (agent, started) = (start_agent(cluster, follower, "")?, Instant::now());
+
+        // The agent may move to another server, where it needs a moment to open a tunnel.
+        let mut checks_without_tunnel = 0;
+        while started.elapsed() < BEYOND_IDLE_TIMEOUT || checks_without_tunnel > 0 {
+            ensure!(agent.put("/v1/kv/k", "v")?.is_true());
+            let server = cluster.server(upstream(cluster, &agent)?);
+            let has_tunnel = server.metric(TUNNEL_CONNECTIONS)? > 0;
+            checks_without_tunnel = if has_tunnel { 0 } else { checks_without_tunnel + 1 };
+            ensure!(checks_without_tunnel < 2, "the upstream server has no tunnel");
+            std::thread::sleep(Duration::from_millis(500));
+        }
         Ok(())
     })
 }
 
-/// The number of the client agent in [`with_agent_on_network`].
-const AGENT: usize = 3;
-
-/// Runs a test on three servers and an agent of a follower, each on its own host. The test also gets the leader's number.
-fn with_agent_on_network(test: impl FnOnce(&Network, &Server, usize) -> Result<()>) -> Result<()> {
+#[test]
+fn leader_with_too_few_files_for_all_agents_refuses_the_direct_path() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }
-    let Some(network) = Network::new(4)? else {
-        return skip("needs root to create network namespaces");
-    };
-    network
-        .cluster(3)?
-        .with_hcl(FAST_PROMOTION_HCL)
-        .run_test(|cluster| {
-            SERVERS
-                .into_iter()
-                .try_for_each(|number| cluster.launch(number))?;
-            cluster.await_ready()?;
-            let (leader, follower) = leader_and_follower(cluster)?;
-            cluster.node_config_mut(AGENT).retry_join =
-                vec![join_address(cluster.server(follower).node_config())];
-            cluster.launch_with(AGENT, |options| options.client = true)?;
-            cluster.await_ready()?;
-            test(&network, cluster.server(AGENT), leader)
+    Cluster::new(3, 3)?.run_test(|cluster| {
+        for number in SERVERS {
+            // That is enough for two connections of 24 agents.
+            cluster.launch_with(number, |options| options.open_files_max = Some(128))?;
+        }
+        cluster.await_ready()?;
+        // Waiting for their readiness would open tunnels, which would leave no room for the last agent's.
+        let others = (0..25).map(|number| cluster.launch_client_agent(&format!("other-{number}"), ""));
+        let _others: Vec<_> = others.collect::<Result<_>>()?;
+        let (leader, follower) = leader_and_follower(cluster)?;
+        wait_until("the leader to count the agents", TIMEOUT, || {
+            let log = cluster.server(leader).log();
+            Ok(log.contains("too low to reserve connections").then_some(()))
+        })?;
+
+        let agent = launch_agent(cluster, follower, "")?;
+
+        wait_until("the leader to refuse the agent", TIMEOUT, || {
+            ensure!(!is_direct(&agent, "PUT", "/v1/kv/k", "v")?, "the path has opened");
+            Ok(agent.log().contains("closed the new connection").then_some(()))
         })
+    })
 }
 
 #[test]
 #[ignore = "needs root to create network namespaces"]
 fn agent_that_reaches_only_a_follower_fails_no_request_and_returns_to_the_direct_path() -> Result<()> {
-    with_agent_on_network(|network, agent, leader| {
+    with_agent_on_network(|network, cluster| {
+        let (agent, leader) = (cluster.server(AGENT), cluster.await_leader(&SERVERS)?);
         // Without the responses, the leader applies writes that the agent must not apply again.
         for (from, to) in [(leader, AGENT), (AGENT, leader)] {
             await_direct_path(agent)?;
@@ -286,8 +342,9 @@ fn agent_that_reaches_only_a_follower_fails_no_request_and_returns_to_the_direct
 #[test]
 #[ignore = "needs root to create network namespaces"]
 fn write_is_not_repeated_at_the_upstream_server_after_its_client_has_disconnected() -> Result<()> {
-    with_agent_on_network(|network, agent, leader| {
-        const WRITES: usize = 10;
+    const WRITES: usize = 10;
+    with_agent_on_network(|network, cluster| {
+        let (agent, leader) = (cluster.server(AGENT), cluster.await_leader(&SERVERS)?);
         await_direct_path(agent)?;
         let (sent, fallbacks) = (agent.metric(DIRECT)?, agent.metric(FALLBACKS)?);
         network.drop_rule("add", AGENT, leader)?;

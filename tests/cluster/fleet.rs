@@ -80,7 +80,7 @@ fn ensure_session_survives(server: &Server, session: &str) -> Result<()> {
 }
 
 const HEARTBEAT_CONNECTIONS: &str = "lictor_queue_depth{queue=\"heartbeat_connections\"}";
-const TUNNEL_CONNECTIONS: &str = "lictor_queue_depth{queue=\"tunnel_connections\"}";
+pub(crate) const TUNNEL_CONNECTIONS: &str = "lictor_queue_depth{queue=\"tunnel_connections\"}";
 
 #[test]
 fn one_server_accepts_1100_agents_with_three_tunnels_each() -> Result<()> {

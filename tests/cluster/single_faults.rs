@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use lictor_tests::{Client, Cluster, Flow, Network, Response, Server, skip, wait_until};
+use lictor_tests::{Client, Cluster, Flow, Network, Response, Server, join_address, skip, wait_until};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -235,9 +235,10 @@ fn crashes_and_restarts_of_the_leader_fail_no_request_elsewhere() -> Result<()> 
 }
 
 /// The number of the client agent in [`with_agent_on_network`].
-const AGENT: usize = 3;
+pub(crate) const AGENT: usize = 3;
 
-fn with_agent_on_network(test: impl FnOnce(&Network, &Cluster) -> Result<()>) -> Result<()> {
+/// Runs a test on three servers and an agent of a follower, each on its own host.
+pub(crate) fn with_agent_on_network(test: impl FnOnce(&Network, &Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }
@@ -251,6 +252,8 @@ fn with_agent_on_network(test: impl FnOnce(&Network, &Cluster) -> Result<()>) ->
             // The agent's first heartbeat then tells it that the cluster deduplicates writes.
             (0..AGENT).try_for_each(|number| cluster.launch(number))?;
             cluster.await_ready()?;
+            let follower = cluster.server((cluster.await_leader(&SERVERS)? + 1) % SERVERS.len());
+            cluster.node_config_mut(AGENT).retry_join = vec![join_address(follower.node_config())];
             cluster.launch_with(AGENT, |options| options.client = true)?;
             cluster.await_ready()?;
             test(&network, cluster)

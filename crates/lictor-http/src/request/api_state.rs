@@ -89,6 +89,7 @@ impl ApiState {
     ) -> io::Result<Self> {
         let acl = Acl::new(&node, agent.tokens(), options.acl.clone());
         agent.set_alias_authorizer(acl.alias_authorizer());
+        node.set_has_request_limits(options.request_limits.limits_server());
         let writer_pool = WriterPool::start(Some(lictor_node::NodeReader::clone(&node)))?;
         Ok(Self {
             node: GuardedNode::new(node),
@@ -129,6 +130,7 @@ impl ApiState {
         let limits = options.request_limits;
         if self.options.swap(Arc::new(options)).request_limits != limits {
             self.rate_limiter.reset();
+            self.node.set_has_request_limits(limits.limits_server());
         }
     }
 

@@ -79,6 +79,11 @@ macro_rules! require_permit_on_retry {
 }
 
 impl GuardedNode {
+    /// Calls [`Node::set_has_request_limits`]. It needs no permit, because it only mirrors the configuration.
+    pub(super) fn set_has_request_limits(&self, has_limits: bool) {
+        self.0.set_has_request_limits(has_limits);
+    }
+
     pub(crate) fn new(node: Node) -> Self {
         Self(node)
     }

@@ -75,6 +75,11 @@ impl RequestLimits {
     pub(crate) fn is_enabled(&self) -> bool {
         self.mode != RequestMode::Disabled || self.rpc_rate.is_some()
     }
+
+    /// Returns whether `read_rate` or `write_rate` applies. Permissive mode counts, because it predicts what would be rejected.
+    pub(crate) fn limits_server(&self) -> bool {
+        self.mode != RequestMode::Disabled && self.read_rate.or(self.write_rate).is_some()
+    }
 }
 
 impl RateLimiter {

@@ -287,6 +287,11 @@ impl Destination {
         dial_delay(self.agent().map_or(0, Upstream::agents))
     }
 
+    /// Returns the address at which the direct path reaches `leader`, as `HOST:PORT`.
+    pub fn direct_address(&self, leader: RaftId) -> Option<String> {
+        self.agent()?.address_of(leader)
+    }
+
     /// Opens a tunnel to the HTTP API of `leader`.
     ///
     /// # Errors

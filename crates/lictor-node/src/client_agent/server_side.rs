@@ -9,6 +9,7 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use lictor_proto::v1::{
     AclPolicyRow, AclTokenRow, AgentAlive, AgentAliveReply, AgentHeartbeat, AgentHeartbeatReply,
     AgentProposal, CheckRow, DnsLookup, NodeRow, NodeRows, Register, ResolveTokenReply, ServiceRow,
 };
-use lictor_proto::{Command, HostPort, LogIndex};
+use lictor_proto::{Command, HostPort, LogIndex, RaftId};
 use lictor_state::{Outcome, State};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -70,6 +71,8 @@ pub(crate) struct AgentRegistry {
     /// Set whether or not ACLs are enabled, and after `authorizer`. Until then, agents can change nothing.
     pub(crate) node_authorizer: OnceLock<NodeAuthorizer>,
     pub(crate) dns_handler: OnceLock<DnsLookupHandler>,
+    /// Whether this server limits the rate of API requests.
+    pub(crate) has_request_limits: AtomicBool,
     tunnels: mpsc::Sender<Tunnel>,
     /// Receiving end of `tunnels`, until the HTTP server takes it.
     tunnel_receiver: Mutex<Option<mpsc::Receiver<Tunnel>>>,
@@ -120,6 +123,7 @@ impl Default for AgentRegistry {
             authorizer: OnceLock::new(),
             node_authorizer: OnceLock::new(),
             dns_handler: OnceLock::new(),
+            has_request_limits: AtomicBool::new(false),
             tunnels,
             tunnel_receiver: Mutex::new(Some(tunnel_receiver)),
         }
@@ -475,6 +479,15 @@ impl AgentService {
         ))
     }
 
+    /// Returns the leader, if this server's agents may send requests to it directly.
+    fn direct_leader(&self) -> Option<RaftId> {
+        // An attempt on the direct path can be lost, so the cluster must be able to repeat it.
+        self.replica.writes_since()?;
+        // Each server has its own rate limit. The agents of all servers would use up the leader's, and starve its own clients.
+        let is_limited = self.registry.has_request_limits.load(Ordering::Relaxed);
+        self.heartbeats.leader().filter(|_| !is_limited)
+    }
+
     /// Handles [`rpc_kind::AGENT_HEARTBEAT`]: relays a client agent's heartbeat to the leader, and responds
     /// with the server list, the agent's catalog rows, keys and user events.
     pub(crate) async fn handle_agent_heartbeat(
@@ -522,9 +535,7 @@ impl AgentService {
         let connections = &self.replica.connections;
         let (agents, api) = (connections.agents(), connections.usage(ConnectionClass::Api));
         let writes_since = self.replica.writes_since();
-        // An attempt on the direct path can be lost, so the cluster must be able to repeat it.
-        let direct_leader =
-            (self.heartbeats.leader()).filter(|_| decision.is_some() && writes_since.is_some());
+        let direct_leader = self.direct_leader().filter(|_| decision.is_some());
         let reply = AgentHeartbeatReply {
             cluster_id: cluster.cluster_id,
             servers: self.replica.membership().servers().cloned().collect(),

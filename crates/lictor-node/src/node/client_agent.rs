@@ -137,6 +137,14 @@ impl Node {
             .get_or_init(|| handler);
     }
 
+    /// Records whether this server limits the rate of API requests. Its client agents then send none directly to the leader.
+    pub fn set_has_request_limits(&self, has_limits: bool) {
+        let registry = &self.subsystems().agents.registry;
+        registry
+            .has_request_limits
+            .store(has_limits, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// Takes the receiver of the tunnels over which client agents forward HTTP API requests. Returns `None`
     /// after the first call.
     pub fn take_tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {

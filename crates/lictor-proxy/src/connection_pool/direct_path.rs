@@ -243,7 +243,7 @@ impl Driver {
             && path.schedule.record_failure(self.leader, Instant::now())
         {
             tracing::info!(
-                leader_id = %self.leader,
+                leader = self.destination.direct_address(self.leader),
                 error,
                 "failed to reach the leader directly; requests go through the upstream server meanwhile"
             );
