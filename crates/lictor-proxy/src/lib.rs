@@ -187,12 +187,8 @@ impl Proxy {
         if class != RequestClass::Blocking
             && let Some(permit) = self.pool.try_acquire(class)
         {
-            let waited = if request.is_for_leader {
-                arrived.elapsed()
-            } else {
-                Duration::ZERO
-            };
-            match self.try_read(permit, request, waited).await {
+            // Even a first attempt can be late: a client agent may have repeated the read at this server.
+            match self.try_read(permit, request, arrived.elapsed()).await {
                 Ok((response, _)) => return Ok(box_body(response, guard)),
                 Err(conn_error) => {
                     self.before_retry(class, conn_error, arrived + hold_timeout())

@@ -14,6 +14,7 @@ use super::{
     federated, in_namespaces, put, with_and_without_tls,
 };
 use crate::TIMEOUT;
+use crate::client_agent_faults::{Pending, upstream};
 
 /// The series that counts the blocking queries of a server.
 const WAITING: &str = "lictor_http_requests_waiting";
@@ -269,6 +270,40 @@ fn destination_without_a_leader_serves_only_stale_reads() -> Result<()> {
             500,
             "No cluster leader",
         )
+    })
+}
+
+#[test]
+fn remote_read_waits_for_a_leader_only_once_although_its_agent_changes_servers() -> Result<()> {
+    const HOLD: Duration = Duration::from_secs(7);
+    const CHANGE_AFTER: Duration = Duration::from_secs(5);
+    federated(&[3, 3], |federation| {
+        let agent = federation.start_client_agent(1, "agent", "")?;
+        put(&agent, "/v1/kv/a?dc=dc2", "1")?;
+        federation.cluster(2).await_convergence(&[0, 1, 2])?;
+        (0..2).try_for_each(|number| federation.server_mut(2, number).kill())?;
+        // Each server then has a connection that is ready for the repeated read.
+        for number in 0..3 {
+            await_response(
+                federation.server(1, number),
+                "/v1/kv/a?raw&stale&dc=dc2",
+                200,
+                "1",
+            )?;
+        }
+        let first = upstream(federation.cluster(1), &agent)?;
+
+        let read = Pending::send(&agent, "GET", "/v1/kv/a?consistent&dc=dc2");
+        std::thread::sleep(CHANGE_AFTER);
+        federation.server_mut(1, first).kill()?;
+
+        let (response, took) = read.join()?;
+        expect(&response, 500, "No cluster leader")?;
+        ensure!(
+            (HOLD..HOLD + CHANGE_AFTER * 4 / 5).contains(&took),
+            "the read took {took:?}"
+        );
+        Ok(())
     })
 }
 
