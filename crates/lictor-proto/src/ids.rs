@@ -70,22 +70,15 @@ pub struct SessionId(pub [u8; 16]);
 impl SessionId {
     /// Parses a UUID in 8-4-4-4-12 format, ignoring case. Returns `None` for any other format.
     pub fn parse(text: &str) -> Option<Self> {
-        let text = text.as_bytes();
-        if text.len() != 36 {
+        const BYTE_OFFSETS: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
+        let text: &[u8; 36] = text.as_bytes().try_into().ok()?;
+        if [8, 13, 18, 23].into_iter().any(|at| text[at] != b'-') {
             return None;
         }
-        let mut id = [0u8; 16];
-        let mut nibbles = 0;
-        for (at, &byte) in text.iter().enumerate() {
-            if matches!(at, 8 | 13 | 18 | 23) {
-                if byte != b'-' {
-                    return None;
-                }
-                continue;
-            }
-            let digit = (byte as char).to_digit(16)?;
-            id[nibbles / 2] = (id[nibbles / 2] << 4) | u8::try_from(digit).ok()?;
-            nibbles += 1;
+        let digit = |at: usize| char::from(text[at]).to_digit(16);
+        let mut id = [0; 16];
+        for (byte, at) in id.iter_mut().zip(BYTE_OFFSETS) {
+            *byte = u8::try_from(digit(at)? << 4 | digit(at + 1)?).ok()?;
         }
         Some(Self(id))
     }

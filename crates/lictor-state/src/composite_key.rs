@@ -45,9 +45,14 @@ pub(crate) fn unescape_name(escaped: &[u8]) -> Option<Vec<u8>> {
 pub(crate) struct Key(Vec<u8>);
 
 impl Key {
+    /// Starts a key that gets further parts. Most then need no reallocation.
+    fn with_room() -> Self {
+        Self(Vec::with_capacity(96))
+    }
+
     /// Starts a key with a case-insensitive name.
     pub(crate) fn name(name: &str) -> Self {
-        Self::default().and_name(name)
+        Self::with_room().and_name(name)
     }
 
     /// Starts a key with a case-sensitive name.
@@ -71,7 +76,7 @@ impl Key {
 
     /// Starts a key with the 16 bytes of a session ID.
     pub(crate) fn session(id: SessionId) -> Self {
-        Self(id.0.to_vec())
+        Self::with_room().and_bytes(&id.0)
     }
 
     /// Starts a key with a big-endian index.

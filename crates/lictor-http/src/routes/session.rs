@@ -230,7 +230,8 @@ where
 
 /// Renders a list of zero or one sessions.
 fn render_single(row: Option<&SessionRow>) -> Reply {
-    let mut text = vec![b'['];
+    let mut text = Vec::with_capacity(512);
+    text.push(b'[');
     if let Some(row) = row {
         push_row(&mut text, row);
     }

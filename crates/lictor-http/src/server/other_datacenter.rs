@@ -59,9 +59,9 @@ pub(super) fn depends_on_body(api: &Arc<ApiState>, request: &Request<Incoming>, 
     // A current client agent and another server have already turned the field into a parameter.
     *request.method() == Method::PUT
         && caller.peer().is_none_or(|peer| peer == TunnelPeer::OldAgent)
+        && (api.node.is_client() || api.node.is_federated())
         && is_in_body()
         && request.body().size_hint().lower() <= catalog::BODY_MAX_BYTES as u64
-        && (api.node.is_client() || api.node.is_federated())
 }
 
 /// Reads the body of a request into a [`BufferedBody`], and turns its `Datacenter` field into the parameter that takes
