@@ -154,7 +154,7 @@ impl Config {
             min_election_tick: timeout_range.start,
             max_election_tick: timeout_range.end,
             // This crate sends its own heartbeats, which renew the leader lease. The heartbeats of raft-rs
-            // cannot be disabled, so they are rare, and the core discards them.
+            // cannot be disabled, so make them as rare as possible.
             heartbeat_tick: range.start.saturating_sub(1).max(1),
             applied,
             // The default of 0 would send one entry per message.

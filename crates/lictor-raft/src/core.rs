@@ -405,12 +405,7 @@ impl<R: LogReader> Core<R> {
         self.ticks = self.ticks.saturating_add(1);
         self.tick_reversion(out);
         if self.may_tick() {
-            let (was_leader, queued) = (self.is_leader(), self.raw.raft.msgs.len());
             self.raw.tick();
-            if was_leader {
-                // A leader's tick sends only raft-rs's own heartbeats. They renew no lease, and would wake all members.
-                self.raw.raft.msgs.truncate(queued);
-            }
         }
         self.tick_heartbeat();
         self.retry_reads(out);
