@@ -367,6 +367,10 @@ fn recovered_datacenter_replaces_its_predecessor() -> Result<()> {
 fn recovered_copy_does_not_replace_a_datacenter_that_runs() -> Result<()> {
     federated(&[1, 1], |federation| {
         let (one, two) = (federation.server(1, 0), federation.server(2, 0));
+        // The first greeting may have reached dc2 before its election, and the next one follows a second later.
+        one.await_gauge(r#"lictor_datacenter_has_leader{destination="dc2"}"#, |value| {
+            value == 1
+        })?;
         let data_dir = crate::identity::clone_data_dir(two)?;
         let output = run_binary(&["recover", &data_dir.display().to_string()])?;
         ensure!(output.status.success(), "{output:?}");
