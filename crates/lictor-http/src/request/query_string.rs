@@ -100,7 +100,7 @@ impl<'a> Query<'a> {
             if rest.is_empty() {
                 return None;
             }
-            // A handler looks up dozens of names, and each lookup passes all values. Names are too short to gain from `memchr`.
+            // Each of a request's many lookups skips over all values, so they are searched with `memchr`. Names are too short.
             let (name, after) = rest.split_at(
                 rest.iter()
                     .position(|b| matches!(b, b'=' | b'&'))
