@@ -15,6 +15,7 @@ use lictor_tests::{Cli, Cluster, Flow, Network, RunningCommand, Server, skip, wa
 use serde_json::json;
 
 use crate::TIMEOUT;
+use crate::client_agent_faults::Pending;
 
 const SERVER: usize = 0;
 const CLIENT: usize = 1;
@@ -352,6 +353,46 @@ fn commands_and_checks_reach_a_name_whose_first_address_is_silent() -> Result<()
                 Ok(Some(()))
             })?;
         }
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root to create network namespaces"]
+fn blocking_query_on_a_silent_connection_keeps_its_deadline_while_other_connections_work() -> Result<()> {
+    with_fixture(|fixture| {
+        fixture
+            .cluster
+            .launch_with(CLIENT, |options| options.client = true)?;
+        fixture.cluster.server_mut(CLIENT).await_ready()?;
+        let (network, agent) = (fixture.network, fixture.cluster.server(CLIENT));
+        let index = agent.get("/v1/kv/quiet")?.index()?;
+        let earlier = network.flows(SERVER)?;
+        let query = Pending::send(agent, "GET", &format!("/v1/kv/quiet?index={index}&wait=8s"));
+        let sent = Instant::now();
+        fixture.server().await_waiting_requests(1)?;
+        let (mut flows, host) = (network.flows(SERVER)?, network.host_address(CLIENT)?);
+        flows.retain(|flow| flow.peer.ip() == host && earlier.iter().all(|other| other.peer != flow.peer));
+        ensure!(!flows.is_empty(), "the query has no connection of its own");
+
+        // The agent's pings need at least 5 s to find the dead connection.
+        std::thread::sleep(Duration::from_secs(7).saturating_sub(sent.elapsed()));
+        network.flow_rules("add", &flows)?;
+        let (response, took) = std::thread::scope(|scope| {
+            let query = scope.spawn(|| query.join());
+            while !query.is_finished() {
+                ensure!(agent.get("/v1/kv/quiet")?.status == 404);
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            query.join().ok().context("the thread panicked")?
+        })?;
+
+        // On a loaded machine, the server can respond before the packets are dropped.
+        ensure!(
+            matches!(response.status, 404 | 500) && took < Duration::from_millis(11_500),
+            "{} after {took:?}",
+            response.status
+        );
         Ok(())
     })
 }

@@ -114,8 +114,6 @@ pub(crate) struct ConnPool {
     classes: [ClassPool; RequestClass::ALL.len()],
     /// All connections that may still be open, including those that their class no longer uses.
     opened: Mutex<Vec<Weak<PooledConn>>>,
-    /// Number of responses whose headers have arrived, on any connection of a class.
-    responses: Arc<AtomicU64>,
     direct: Mutex<DirectPath>,
     /// Cancelled when this agent shuts down.
     stopping: CancellationToken,
@@ -156,8 +154,6 @@ struct PooledConn {
     key_generation: u64,
     class: RequestClass,
     usage: Arc<ConnUsage>,
-    /// Counts the responses whose headers have arrived.
-    responses: Arc<AtomicU64>,
     sender: SendRequest<Bytes>,
     /// Closes the connection when dropped.
     _close_guard: DropGuard,
@@ -165,18 +161,24 @@ struct PooledConn {
 
 /// State shared between a pooled connection and the task that drives it.
 #[derive(Debug, Default)]
-struct ConnUsage {
+pub(crate) struct ConnUsage {
     /// Number of requests in flight on this connection. Incremented only while `ClassPool::conns` of its class is
     /// locked, or before the connection is added to that list.
     open: AtomicUsize,
     /// Whether a request has ended since the last check for idleness.
     was_used: AtomicBool,
     is_closed: AtomicBool,
+    responses: AtomicU64,
 }
 
 impl ConnUsage {
     fn open(&self) -> usize {
         self.open.load(Ordering::Acquire)
+    }
+
+    /// Returns the number of responses whose headers have arrived. It stops increasing when the connection falls silent.
+    pub(crate) fn responses(&self) -> u64 {
+        self.responses.load(Ordering::Relaxed)
     }
 }
 
@@ -197,9 +199,13 @@ impl StreamPermit {
         self.conn.sender.clone()
     }
 
+    pub(crate) fn usage(&self) -> Arc<ConnUsage> {
+        Arc::clone(&self.conn.usage)
+    }
+
     /// Records that the response to this permit's request has arrived.
     pub(crate) fn record_response(&self) {
-        self.conn.responses.fetch_add(1, Ordering::Relaxed);
+        self.conn.usage.responses.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Marks the connection as closed, so that it is not used for further requests.
@@ -227,7 +233,6 @@ impl ConnPool {
             runtime: runtime::Handle::current(),
             classes: Default::default(),
             opened: Mutex::default(),
-            responses: Arc::default(),
             direct: Mutex::default(),
             stopping: CancellationToken::new(),
         }
@@ -249,11 +254,6 @@ impl ConnPool {
 
     pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.is_cancelled()
-    }
-
-    /// Returns the number of responses received so far. It stops increasing when the server falls silent.
-    pub(crate) fn responses_received(&self) -> u64 {
-        self.responses.load(Ordering::Relaxed)
     }
 
     /// Acquires a permit for one request, opening a new connection if necessary.
@@ -404,7 +404,7 @@ impl ConnPool {
 
 async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn, ConnectionError> {
     let (destination, stopping) = (pool.destination.clone(), pool.stopping.clone());
-    let (responses, pool) = (Arc::clone(&pool.responses), Arc::downgrade(&pool));
+    let pool = Arc::downgrade(&pool);
     let key_generation = destination.key_generation();
     let (server, stream) = destination.open_tunnel().await.map_err(|error| ConnectionError {
         reason: error.to_string(),
@@ -439,7 +439,6 @@ async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn,
         key_generation,
         class,
         usage,
-        responses,
         sender,
         _close_guard: close_token.drop_guard(),
     })

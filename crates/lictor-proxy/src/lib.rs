@@ -49,7 +49,7 @@ pub use self::forwarded_request::{
     ForwardedRequest, X_HOLD_MS, X_LAST_WRITE, X_ORIGIN_DATACENTER, X_ORIGIN_NODE, X_WAITED_MS, write_request,
 };
 use self::http2_exchange::UpstreamBody;
-use self::read_deadline::{ReadDeadline, attempt_late};
+use self::read_deadline::{LatestConn, ReadDeadline, attempt_late};
 pub use self::request_body::{BodyBudget, REPLAYABLE_BYTES, ReplayBody};
 pub use self::write::{ForwardedWrite, WritesSince};
 pub use self::write_headers::{X_APPLIED, attempt_header, decode_identity};
@@ -207,11 +207,11 @@ impl Proxy {
         arrived: Instant,
         guard: Guard,
     ) -> Result<Response<Body>, ForwardError> {
-        let deadline = ReadDeadline::new(request, arrived);
+        let (deadline, conn) = (ReadDeadline::new(request, arrived), LatestConn::default());
         let (response, server) = tokio::select! {
             biased;
-            response = self.retry_read(class, request, arrived) => response?,
-            reason = deadline.passed(&self.destination, &self.pool) => return Err(ForwardError::Failed(reason)),
+            response = self.retry_read(class, request, &conn) => response?,
+            reason = deadline.passed(&self.destination, &conn) => return Err(ForwardError::Failed(reason)),
         };
         if response
             .headers()
@@ -256,13 +256,13 @@ impl Proxy {
         &self,
         class: RequestClass,
         request: &ForwardedRequest,
-        arrived: Instant,
+        conn: &LatestConn,
     ) -> Result<(Response<UpstreamBody>, RaftId), ForwardError> {
         // A blocking query that is repeated has spent its time on a server, not looking for one.
         let started = if class == RequestClass::Blocking {
             Instant::now()
         } else {
-            arrived
+            request.arrived
         };
         let mut give_up = started + hold_timeout();
         let cluster = self
@@ -279,9 +279,10 @@ impl Proxy {
                 }
                 Ok(permit) => {
                     let sent = Instant::now();
+                    *conn.lock() = Some(permit.usage());
                     let result = tokio::select! {
                         biased;
-                        result = self.try_read(permit, request, sent - arrived) => result,
+                        result = self.try_read(permit, request, sent - request.arrived) => result,
                         result = self.repeat_if_late(request, sent), if class == RequestClass::Blocking => result,
                     };
                     let conn_error = match result {

@@ -5,18 +5,23 @@
 //! agent's own timer covers a server that has stalled or is cut off.
 
 use std::future::pending;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lictor_node::{Destination, hold_timeout};
+use parking_lot::Mutex;
 use tokio::time::{sleep, sleep_until};
 
 use crate::ForwardedRequest;
-use crate::connection_pool::ConnPool;
+use crate::connection_pool::ConnUsage;
 
 /// Time allowed for the transit of a response that a server sends at the last moment.
 const TRANSIT_GRACE: Duration = Duration::from_millis(500);
 /// How late a response may be before the query is repeated. The rest of [`TRANSIT_GRACE`] is left for that attempt.
 const REPEAT_AFTER: Duration = Duration::from_millis(250);
+
+/// The connection of a read's latest attempt, if there has been one.
+pub(crate) type LatestConn = Mutex<Option<Arc<ConnUsage>>>;
 
 /// The conditions under which the agent stops waiting for the response to a read.
 #[derive(Debug, Clone, Copy)]
@@ -40,10 +45,10 @@ impl ReadDeadline {
     }
 
     /// Waits until the read must fail, and returns the error message.
-    pub(crate) async fn passed(self, destination: &Destination, pool: &ConnPool) -> String {
+    pub(crate) async fn passed(self, destination: &Destination, conn: &LatestConn) -> String {
         let reason = tokio::select! {
             () = self.leader_lost(destination) => "No cluster leader",
-            () = self.overdue(pool) => "rpc error making call: i/o deadline reached",
+            () = self.overdue(conn) => "rpc error making call: i/o deadline reached",
         };
         destination
             .server()
@@ -52,16 +57,19 @@ impl ReadDeadline {
 
     /// Waits until the response is overdue. A server that is still sending other responses may
     /// finish its backlog, because an error would only make the client add to its load.
-    async fn overdue(self, pool: &ConnPool) {
+    ///
+    /// Only the read's own connection counts. After a short cut, that one may wait for seconds to retransmit, while the
+    /// others already work again.
+    async fn overdue(self, conn: &LatestConn) {
         let Some(latest) = self.latest else {
             return pending().await;
         };
         sleep_until(latest.into()).await;
         loop {
-            let before = pool.responses_received();
+            let before = conn.lock().clone().map(|conn| (conn.responses(), conn));
             // Box this rarely used timer, so that it does not enlarge the future of every blocking query.
             Box::pin(sleep(TRANSIT_GRACE)).await;
-            if pool.responses_received() == before {
+            if before.is_none_or(|(responses, conn)| conn.responses() == responses) {
                 return;
             }
         }

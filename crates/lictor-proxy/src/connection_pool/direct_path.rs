@@ -10,7 +10,7 @@
 //! server when it closes. A leader that is slow but responds to pings keeps them, because a repeat would add to its load.
 
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -76,9 +76,6 @@ struct Driver {
     leader: RaftId,
     signals: Arc<Signals>,
     usage: Arc<ConnUsage>,
-    /// Separate from the pool's count. A blocking query would otherwise keep waiting for a silent upstream server for as long as
-    /// the leader responds.
-    responses: Arc<AtomicU64>,
     /// Whether this task has yet to close the path.
     is_current: AtomicBool,
 }
@@ -146,7 +143,6 @@ impl Driver {
             leader,
             signals: Arc::default(),
             usage: Arc::default(),
-            responses: Arc::default(),
             is_current: true.into(),
         }
     }
@@ -183,7 +179,6 @@ impl Driver {
             key_generation,
             class: CLASS,
             usage: Arc::clone(&self.usage),
-            responses: Arc::clone(&self.responses),
             sender,
             _close_guard: unused.clone().drop_guard(),
         });
@@ -209,9 +204,9 @@ impl Driver {
     ) -> Result<(), String> {
         let mut pings = pings.ok_or("the connection cannot be pinged")?;
         while self.usage.open() > 0 || timeout(IDLE_TIMEOUT, self.signals.used.notified()).await.is_ok() {
-            let before = self.responses.load(Ordering::Relaxed);
+            let before = self.usage.responses();
             sleep(PING_AFTER).await;
-            if self.usage.open() == 0 || self.responses.load(Ordering::Relaxed) != before {
+            if self.usage.open() == 0 || self.usage.responses() != before {
                 continue;
             }
             let mut pong = pin!(pings.ping(Ping::opaque()));
