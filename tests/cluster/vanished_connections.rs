@@ -7,7 +7,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -393,6 +393,38 @@ fn blocking_query_on_a_silent_connection_keeps_its_deadline_while_other_connecti
             "{} after {took:?}",
             response.status
         );
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root to create network namespaces"]
+fn overdue_query_waits_behind_large_responses_on_a_slow_link() -> Result<()> {
+    const WATCHERS: usize = 26;
+    with_fixture(|fixture| {
+        // A small receive window keeps the slow link from losing packets, which would silence the connection for a while.
+        let mut limit = Command::new("sh");
+        limit.args(["-c", "echo 4096 32768 32768 >/proc/sys/net/ipv4/tcp_rmem"]);
+        ensure!(fixture.network.on_host(CLIENT, &limit)?.status()?.success());
+        fixture
+            .cluster
+            .launch_with(CLIENT, |options| options.client = true)?;
+        fixture.cluster.server_mut(CLIENT).await_ready()?;
+        let (server, agent) = (fixture.server(), fixture.cluster.server(CLIENT));
+        let index = agent.get("/v1/kv/quiet")?.index()?;
+        let watch =
+            |key, wait| Pending::send(agent, "GET", &format!("/v1/kv/{key}?index={index}&wait={wait}"));
+        let (quiet, sent) = (watch("quiet", "8s"), Instant::now());
+        let _watchers = [(); WATCHERS].map(|()| watch("large", "1m"));
+        server.await_waiting_requests(WATCHERS + 1)?;
+
+        // The link needs 3 s for the first window of each response.
+        fixture.network.limit_rate(CLIENT, 4000)?;
+        std::thread::sleep(Duration::from_secs(7).saturating_sub(sent.elapsed()));
+        ensure!(server.put("/v1/kv/large", vec![b'x'; 60_000])?.is_true());
+
+        let (response, took) = quiet.join()?;
+        ensure!(response.status == 404, "{} after {took:?}", response.text());
         Ok(())
     })
 }

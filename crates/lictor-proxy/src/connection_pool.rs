@@ -31,7 +31,9 @@ use lictor_http_transport::{TUNNEL_SPARE_STREAMS, TUNNEL_STREAMS_MAX};
 use lictor_node::{Destination, RawStream};
 use lictor_proto::RaftId;
 use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime;
+use tokio_util::io::InspectReader;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::direct_path::DirectPath;
@@ -168,7 +170,7 @@ pub(crate) struct ConnUsage {
     /// Whether a request has ended since the last check for idleness.
     was_used: AtomicBool,
     is_closed: AtomicBool,
-    responses: AtomicU64,
+    bytes_received: AtomicU64,
 }
 
 impl ConnUsage {
@@ -176,9 +178,9 @@ impl ConnUsage {
         self.open.load(Ordering::Acquire)
     }
 
-    /// Returns the number of responses whose headers have arrived. It stops increasing when the connection falls silent.
-    pub(crate) fn responses(&self) -> u64 {
-        self.responses.load(Ordering::Relaxed)
+    /// Returns the number of bytes that have arrived. It stops increasing when the connection falls silent.
+    pub(crate) fn bytes_received(&self) -> u64 {
+        self.bytes_received.load(Ordering::Relaxed)
     }
 }
 
@@ -201,11 +203,6 @@ impl StreamPermit {
 
     pub(crate) fn usage(&self) -> Arc<ConnUsage> {
         Arc::clone(&self.conn.usage)
-    }
-
-    /// Records that the response to this permit's request has arrived.
-    pub(crate) fn record_response(&self) {
-        self.conn.usage.responses.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Marks the connection as closed, so that it is not used for further requests.
@@ -415,12 +412,12 @@ async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn,
     } else {
         IDLE_TIMEOUT
     };
-    let handshake = handshake(stream, class.limits(destination.is_distant())).await;
+    let (usage, close_token) = (Arc::<ConnUsage>::default(), CancellationToken::new());
+    let handshake = handshake(stream, class.limits(destination.is_distant()), Arc::clone(&usage)).await;
     let (sender, mut connection) = handshake.map_err(|error| ConnectionError {
         reason: error.to_string(),
         server: Some(server),
     })?;
-    let (usage, close_token) = (Arc::<ConnUsage>::default(), CancellationToken::new());
     let (in_use, closing) = (Arc::clone(&usage), close_token.clone());
     tokio::spawn(async move {
         let pings = connection.ping_pong();
@@ -444,11 +441,23 @@ async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn,
     })
 }
 
-/// Starts HTTP/2 on a new tunnel.
+/// Starts HTTP/2 on a new tunnel, and counts the bytes that arrive on it in `usage`.
 async fn handshake(
     stream: RawStream,
     ClassLimits { streams, window, .. }: ClassLimits,
-) -> Result<(SendRequest<Bytes>, client::Connection<RawStream>), h2::Error> {
+    usage: Arc<ConnUsage>,
+) -> Result<
+    (
+        SendRequest<Bytes>,
+        client::Connection<impl AsyncRead + AsyncWrite + Unpin>,
+    ),
+    h2::Error,
+> {
+    let stream = InspectReader::new(stream, move |bytes| {
+        usage
+            .bytes_received
+            .fetch_add(bytes.len() as u64, Ordering::Relaxed);
+    });
     let streams = streams + TUNNEL_SPARE_STREAMS;
     client::Builder::new()
         .enable_push(false)

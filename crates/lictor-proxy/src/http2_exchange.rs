@@ -160,7 +160,6 @@ impl UpstreamBody {
     }
 
     fn wrap(response: Response<RecvStream>, permit: StreamPermit) -> Response<Self> {
-        permit.record_response();
         let len = response.headers().get(CONTENT_LENGTH);
         let len = len.and_then(|len| len.to_str().ok()?.parse().ok());
         response.map(|rest| Self {

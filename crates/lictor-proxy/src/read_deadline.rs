@@ -66,10 +66,10 @@ impl ReadDeadline {
         };
         sleep_until(latest.into()).await;
         loop {
-            let before = conn.lock().clone().map(|conn| (conn.responses(), conn));
+            let before = conn.lock().clone().map(|conn| (conn.bytes_received(), conn));
             // Box this rarely used timer, so that it does not enlarge the future of every blocking query.
             Box::pin(sleep(TRANSIT_GRACE)).await;
-            if before.is_none_or(|(responses, conn)| conn.responses() == responses) {
+            if before.is_none_or(|(bytes, conn)| conn.bytes_received() == bytes) {
                 return;
             }
         }

@@ -26,7 +26,7 @@ use super::{
 };
 
 const CLASS: RequestClass = RequestClass::Small;
-/// How long requests wait without any response before the agent pings the leader.
+/// How long requests wait on a silent connection before the agent pings the leader.
 const PING_AFTER: Duration = Duration::from_millis(100);
 /// How long a ping may take on a link without delay. The requests of a paused leader thus move at about the time at which its
 /// successor is elected.
@@ -171,7 +171,8 @@ impl Driver {
         sleep(self.destination.direct_dial_delay()).await;
         let (dialed, key_generation) = (Instant::now(), self.destination.key_generation());
         let stream = self.destination.open_direct_tunnel(self.leader).await;
-        let handshake = handshake(stream.map_err(|error| error.to_string())?, CLASS.limits(false));
+        let stream = stream.map_err(|error| error.to_string())?;
+        let handshake = handshake(stream, CLASS.limits(false), Arc::clone(&self.usage));
         let (sender, mut connection) = handshake.await.map_err(|error| error.to_string())?;
         let (pings, unused) = (connection.ping_pong(), CancellationToken::new());
         let conn = Arc::new(PooledConn {
@@ -195,7 +196,7 @@ impl Driver {
         }
     }
 
-    /// Pings the leader whenever requests get no response, and closes the path if a ping is late. Returns once the connection is
+    /// Pings the leader whenever requests wait in silence, and closes the path if a ping is late. Returns once the connection is
     /// idle, or fails once it is dead.
     async fn ping_while_waiting(
         &self,
@@ -204,9 +205,9 @@ impl Driver {
     ) -> Result<(), String> {
         let mut pings = pings.ok_or("the connection cannot be pinged")?;
         while self.usage.open() > 0 || timeout(IDLE_TIMEOUT, self.signals.used.notified()).await.is_ok() {
-            let before = self.usage.responses();
+            let before = self.usage.bytes_received();
             sleep(PING_AFTER).await;
-            if self.usage.open() == 0 || self.usage.responses() != before {
+            if self.usage.open() == 0 || self.usage.bytes_received() != before {
                 continue;
             }
             let mut pong = pin!(pings.ping(Ping::opaque()));
