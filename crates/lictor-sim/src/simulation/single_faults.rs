@@ -1,16 +1,18 @@
 //! Faults of one server at a time, under which no request may fail elsewhere and no timer may start again.
 
-use lictor_proto::{CLUSTER_VERSION_MAX, LogIndex, Term};
+use lictor_proto::{CLUSTER_VERSION_MAX, LogIndex, RaftId, Term};
 use lictor_raft::SplitMix;
 
 use super::faults::FaultKind;
 use super::lifetimes::timers;
 use super::{Event, SECOND, World};
 use crate::invariants::{AvailabilityChecker, CheckResult, ElapsedChecker, FAULT_MAX_MS, TimerKind};
-use crate::server::{Micros, SimServer};
+use crate::server::{Micros, ServerEvent, SimServer};
 
 /// Time for which a server still counts as faulty after it has caught up. It covers the grace period after its hand-over.
 const SETTLING_TIME: Micros = SECOND;
+/// The downtime of a server that a supervisor restarts at once.
+const QUICK_RESTART: Micros = 100_000;
 
 /// Enables the checkers. The profile must have no other faults than those of this module and lost responses.
 pub(super) const ONE_AT_A_TIME: FaultKind = FaultKind::new("one at a time", |world, _| {
@@ -72,6 +74,11 @@ impl World {
             return Ok(());
         };
         match kind {
+            0 | 1 if random.below(2) == 0 => {
+                faults.has_leader_crashed |= faults.leader.0 == id;
+                faults.elapsed.on_restart(id, QUICK_RESTART / 1000);
+                return self.restart_and_lead(id, kind == 0, random);
+            }
             0 | 1 => {
                 faults.has_leader_crashed |= faults.leader.0 == id;
                 faults.elapsed.on_restart(id, duration / 1000);
@@ -100,6 +107,22 @@ impl World {
             _ => return self.with_process(id, |process| process.node().transfer_leadership(None)),
         }
         Ok(())
+    }
+
+    /// Crashes a server just after a checkpoint, restarts it at once, and makes it the leader. It then gets the repeats of
+    /// writes from before its crash, which it no longer remembers.
+    fn restart_and_lead(&mut self, id: u64, power_loss: bool, random: &mut SplitMix) -> CheckResult {
+        self.with_server(id, |server, context| {
+            server.handle(ServerEvent::Checkpoint, context)
+        })?;
+        self.schedule(QUICK_RESTART, Event::Start(id));
+        self.later(SECOND, random, move |world, _| match world.leader() {
+            Some(leader) if leader != id => world.with_process(leader, |process| {
+                process.node().transfer_leadership(Some(RaftId(id)))
+            }),
+            _ => Ok(()),
+        });
+        self.kill(id, power_loss, random)
     }
 
     /// Follows the victim's recovery, and checks the timers. `step` is the time since the previous call.
