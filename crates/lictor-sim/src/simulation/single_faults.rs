@@ -118,7 +118,7 @@ impl World {
         self.schedule(QUICK_RESTART, Event::Start(id));
         self.later(SECOND, random, move |world, _| match world.leader() {
             Some(leader) if leader != id => world.with_process(leader, |process| {
-                process.node().transfer_leadership(Some(RaftId(id)))
+                process.node().transfer_leadership(Some(RaftId(id)));
             }),
             _ => Ok(()),
         });
