@@ -13,9 +13,12 @@
 mod args;
 mod commands;
 mod container_entrypoint;
+mod running_watch;
 mod stdout;
+pub mod subprocess;
 #[cfg(test)]
 mod testing;
+pub mod watch_handler;
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -28,6 +31,7 @@ use clap::{CommandFactory as _, FromArgMatches as _};
 pub use args::raft_kv_demo::RaftKvDemoArgs;
 pub use args::recover::RecoverArgs;
 pub use commands::version::{CONSUL_VERSION, VERSION};
+pub use running_watch::RunningWatch;
 pub use stdout::{is_consul, program_name};
 
 use lictor_config::{ConfigSources, DefinitionValidators};

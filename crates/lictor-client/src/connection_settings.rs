@@ -4,8 +4,6 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
 
-use lictor_proto::go_compat::parse_bool;
-
 use crate::{ClientError, os_error};
 
 const DEFAULT_ADDRESS: &str = "127.0.0.1:8500";
@@ -130,7 +128,12 @@ impl Endpoint {
         let mut warnings = Vec::new();
         let mut bool_var = |name: &str| {
             let value = text(name)?;
-            let parsed = parse_bool(&value);
+            // These are the spellings of Go's `strconv.ParseBool`.
+            let parsed = match &*value {
+                "1" | "t" | "T" | "TRUE" | "true" | "True" => Some(true),
+                "0" | "f" | "F" | "FALSE" | "false" | "False" => Some(false),
+                _ => None,
+            };
             if parsed.is_none() {
                 warnings.push(format!(
                     "{name}: ignoring invalid value {value:?}; expected true or false"
@@ -146,7 +149,7 @@ impl Endpoint {
         if let Some(rest) = address.strip_prefix("http://").filter(|_| tls_by_default) {
             address = format!("https://{rest}");
         }
-        let (address, base_path) = parse_address(&address, tls_by_default)?;
+        let (address, base_path) = Address::parse(&address, tls_by_default)?;
         let token_file = path(&options.token_file, "HTTP_TOKEN_FILE");
         let token = match token_file {
             Some(file) => Some(read_token(&file)?),
@@ -193,63 +196,65 @@ fn read_token(file: &std::path::Path) -> Result<String, ClientError> {
     }
 }
 
-/// Parses an address and returns it with its base path.
-///
-/// # Errors
-///
-/// Returns [`ClientError::Setup`] if `text` is not a valid address.
-pub(crate) fn parse_address(text: &str, tls_by_default: bool) -> Result<(Address, String), ClientError> {
-    let invalid = || {
-        ClientError::Setup(format!(
-            "invalid address {text:?}: expected host:port, http://, https:// or unix://"
-        ))
-    };
-    let (tls, rest) = match text.split_once("://") {
-        Some(("unix", path)) if !path.is_empty() => return Ok((Address::Unix(path.into()), String::new())),
-        Some(("http" | "tcp", rest)) => (false, rest),
-        Some(("https", rest)) => (true, rest),
-        Some(_) => return Err(invalid()),
-        None => (tls_by_default, text),
-    };
-    let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-    let default_port = if tls { 443 } else { 80 };
-    let (host, port) = match authority.strip_prefix('[') {
-        Some(v6) => {
-            let (host, after) = v6.split_once(']').ok_or_else(invalid)?;
-            (host, after.strip_prefix(':'))
+impl Address {
+    /// Parses one address, and returns it with its base path. `tls_by_default` applies if it has no scheme.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ClientError::Setup`] if `text` is not a valid address.
+    pub fn parse(text: &str, tls_by_default: bool) -> Result<(Self, String), ClientError> {
+        let invalid = || {
+            ClientError::Setup(format!(
+                "invalid address {text:?}: expected host:port, http://, https:// or unix://"
+            ))
+        };
+        let (tls, rest) = match text.split_once("://") {
+            Some(("unix", path)) if !path.is_empty() => return Ok((Self::Unix(path.into()), String::new())),
+            Some(("http" | "tcp", rest)) => (false, rest),
+            Some(("https", rest)) => (true, rest),
+            Some(_) => return Err(invalid()),
+            None => (tls_by_default, text),
+        };
+        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let default_port = if tls { 443 } else { 80 };
+        let (host, port) = match authority.strip_prefix('[') {
+            Some(v6) => {
+                let (host, after) = v6.split_once(']').ok_or_else(invalid)?;
+                (host, after.strip_prefix(':'))
+            }
+            None => match authority.rsplit_once(':') {
+                Some((host, port)) => (host, Some(port)),
+                None => (authority, None),
+            },
+        };
+        // As in Go, `:8500` means port 8500 on localhost.
+        let host = if host.is_empty() && port.is_some() {
+            "localhost"
+        } else {
+            host
+        };
+        let port = match port {
+            Some(port) => port.parse().map_err(|_| invalid())?,
+            None => default_port,
+        };
+        if host.is_empty() || host.contains(char::is_whitespace) {
+            return Err(invalid());
         }
-        None => match authority.rsplit_once(':') {
-            Some((host, port)) => (host, Some(port)),
-            None => (authority, None),
-        },
-    };
-    // As in Go, `:8500` means port 8500 on localhost.
-    let host = if host.is_empty() && port.is_some() {
-        "localhost"
-    } else {
-        host
-    };
-    let port = match port {
-        Some(port) => port.parse().map_err(|_| invalid())?,
-        None => default_port,
-    };
-    if host.is_empty() || host.contains(char::is_whitespace) {
-        return Err(invalid());
+        let path = path.trim_end_matches('/');
+        let base_path = if path.is_empty() {
+            String::new()
+        } else {
+            format!("/{path}")
+        };
+        Ok((
+            Self::Tcp {
+                host: host.to_owned(),
+                port,
+                tls,
+            },
+            base_path,
+        ))
     }
-    let path = path.trim_end_matches('/');
-    let base_path = if path.is_empty() {
-        String::new()
-    } else {
-        format!("/{path}")
-    };
-    Ok((
-        Address::Tcp {
-            host: host.to_owned(),
-            port,
-            tls,
-        },
-        base_path,
-    ))
 }
 
 #[cfg(test)]

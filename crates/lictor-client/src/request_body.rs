@@ -1,75 +1,61 @@
-//! Request bodies. Files are streamed, so a whole file is never held in memory.
+//! Request bodies. A large one can be streamed, so that it is never held in memory.
 
-use std::fs::File;
-use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
-use indicatif::ProgressBar;
 
-/// Number of bytes read from a file at a time.
+/// Number of bytes of a streamed body that are read at a time.
 const CHUNK_BYTES: usize = 128 * 1024;
 
-/// The body of an HTTP request.
-#[derive(Debug, Clone)]
-pub enum RequestBody {
-    /// A body held in memory.
+type ReadAt = Arc<dyn Fn(&mut [u8], u64) -> io::Result<()> + Send + Sync>;
+
+/// The body of an HTTP request. Anything that converts into [`Bytes`] converts into it.
+#[derive(Clone)]
+pub struct RequestBody(Source);
+
+#[derive(Clone)]
+enum Source {
     Buffered(Bytes),
-    /// A byte range of a file, read while it is sent.
-    File {
-        /// The file to read.
-        file: Arc<File>,
-        /// The position of the next byte to send.
-        offset: u64,
-        /// The position after the last byte to send.
-        end: u64,
-        /// The progress bar, which is advanced as the file is sent.
-        bar: ProgressBar,
-    },
+    /// The range holds the offsets that have yet to be sent.
+    Streamed(Range<u64>, ReadAt),
 }
 
 impl Default for RequestBody {
     fn default() -> Self {
-        Self::Buffered(Bytes::new())
+        Bytes::new().into()
     }
 }
 
 impl<B: Into<Bytes>> From<B> for RequestBody {
     fn from(body: B) -> Self {
-        Self::Buffered(body.into())
+        Self(Source::Buffered(body.into()))
+    }
+}
+
+impl fmt::Debug for RequestBody {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "RequestBody({} bytes)", self.remaining_bytes())
     }
 }
 
 impl RequestBody {
-    /// Returns a body that streams the whole file and reports its progress to `bar`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the I/O error if the length of the file cannot be read.
-    pub fn file(file: File, bar: ProgressBar) -> io::Result<Self> {
-        let len_bytes = file.metadata()?.len();
-        Ok(Self::part(&Arc::new(file), 0..len_bytes, bar))
-    }
-
-    /// Returns a body that streams a byte range of a file. The range must be within the file.
-    pub(crate) fn part(file: &Arc<File>, span: Range<u64>, bar: ProgressBar) -> Self {
-        Self::File {
-            file: Arc::clone(file),
-            offset: span.start,
-            end: span.end,
-            bar,
-        }
+    /// Returns a body that is read while it is sent. `read_at` must fill its buffer from an offset within `range`.
+    pub fn streamed(
+        range: Range<u64>,
+        read_at: impl Fn(&mut [u8], u64) -> io::Result<()> + Send + Sync + 'static,
+    ) -> Self {
+        Self(Source::Streamed(range, Arc::new(read_at)))
     }
 
     fn remaining_bytes(&self) -> u64 {
-        match self {
-            Self::Buffered(bytes) => bytes.len() as u64,
-            Self::File { offset, end, .. } => end.saturating_sub(*offset),
+        match &self.0 {
+            Source::Buffered(bytes) => bytes.len() as u64,
+            Source::Streamed(range, _) => range.end.saturating_sub(range.start),
         }
     }
 }
@@ -78,8 +64,6 @@ impl Body for RequestBody {
     type Data = Bytes;
     type Error = io::Error;
 
-    /// Reads the next chunk with `block_in_place`, so that other tasks, such as session renewal, keep running
-    /// if the disk stalls.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
@@ -88,19 +72,13 @@ impl Body for RequestBody {
         if remaining_bytes == 0 {
             return Poll::Ready(None);
         }
-        let chunk = match &mut *self {
-            Self::Buffered(bytes) => Ok(std::mem::take(bytes)),
-            Self::File {
-                file, offset, bar, ..
-            } => {
-                let len = usize::try_from(remaining_bytes)
-                    .unwrap_or(CHUNK_BYTES)
-                    .min(CHUNK_BYTES);
-                let mut chunk = vec![0; len];
-                let read = tokio::task::block_in_place(|| file.read_exact_at(&mut chunk, *offset));
-                read.map(|()| {
-                    *offset += chunk.len() as u64;
-                    bar.set_position(*offset);
+        let chunk = match &mut self.0 {
+            Source::Buffered(bytes) => Ok(std::mem::take(bytes)),
+            Source::Streamed(range, read_at) => {
+                let len = usize::try_from(remaining_bytes).unwrap_or(CHUNK_BYTES);
+                let mut chunk = vec![0; len.min(CHUNK_BYTES)];
+                read_at(&mut chunk, range.start).map(|()| {
+                    range.start += chunk.len() as u64;
                     chunk.into()
                 })
             }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use lictor_peer::tls::{ExpectedName, ServerVerifier, Trust, key_pair};
+use lictor_net::tls::{ExpectedName, ServerVerifier, Trust, key_pair};
 use rustls::ClientConfig;
 use rustls::crypto::ring;
 use rustls::pki_types::CertificateDer;

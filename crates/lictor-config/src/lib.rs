@@ -47,4 +47,7 @@ pub use runtime_config::{
 };
 pub use telemetry::TelemetrySettings;
 pub use tls::{CertificateLoadError, read_pem};
-pub use watches::{WatchConfig, WatchHandler};
+pub use watches::{
+    HandlerCommand, ResponseKind, WatchConfig, WatchHandler, WatchParams, WatchParamsError, WatchQuery,
+    build_query,
+};

@@ -1,13 +1,16 @@
 //! Parses the `watches` key. A watch takes the same parameters as `lictor watch`.
 
+mod query;
+
 use std::time::Duration;
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Uri};
 use lictor_client::EndpointOptions;
-use lictor_client::watch::{HandlerCommand, WatchParams, WatchQuery, Webhook, build_query};
+use lictor_outbound::Webhook;
 use serde_json::Value;
 
+pub use self::query::{ResponseKind, WatchParams, WatchParamsError, WatchQuery, build_query};
 use crate::parse_duration;
 
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,6 +35,15 @@ pub enum WatchHandler {
     Command(HandlerCommand),
     /// A URL that receives the result in a request body.
     Http(Box<Webhook>),
+}
+
+/// The command that a watch runs on each change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HandlerCommand {
+    /// The program and its arguments.
+    pub argv: Vec<String>,
+    /// Whether the arguments are joined and passed to the user's shell.
+    pub shell: bool,
 }
 
 impl WatchConfig {

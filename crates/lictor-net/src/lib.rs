@@ -1,4 +1,4 @@
-//! TCP connections for networks that lose packets.
+//! TCP connections for networks that lose packets, and the verification of their [TLS certificates](tls).
 //!
 //! A host that loses power, or a firewall that forgets a flow, sends nothing to say so. Every TCP socket of Lictor
 //! therefore gets keepalive from [`configure`]. A [`Connection`] also detects a peer that vanishes while data is in
@@ -7,6 +7,7 @@
 mod connection;
 mod dial;
 mod keepalive;
+pub mod tls;
 
 pub use connection::Connection;
 pub use dial::{connect, race};

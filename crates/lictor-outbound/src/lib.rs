@@ -14,9 +14,11 @@ mod error;
 mod proxy;
 mod request;
 mod tls;
+mod webhook;
 
 pub use cloud_request::{CloudRequest, encode_query, escape, xml_text};
 pub use environment::{Environment, read_file};
 pub use error::{Context, LookupError, OutboundError, dial_error, go_error_message};
 pub use request::{Request, client_builder, read_body, redact_password};
 pub use tls::{InvalidCaPem, TlsOptions, parse_ca_pem};
+pub use webhook::{Webhook, WebhookError};

@@ -5,8 +5,8 @@ use std::env;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
+use lictor_net::tls::{ExpectedName, ServerVerifier, Trust};
 use lictor_peer::CheckTls;
-use lictor_peer::tls::{ExpectedName, ServerVerifier, Trust};
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;

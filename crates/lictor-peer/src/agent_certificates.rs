@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::certs::{self, CertKeyPair};
 use crate::error::SecurityError;
 use crate::policy::TlsPolicy;
-use crate::tls::{self, ExpectedName, Trust, Usage};
+use lictor_net::tls::{self, ExpectedName, Trust, Usage};
 
 /// An agent's certificates and the policy for using them. Clones share the same certificates. The default has none.
 ///
@@ -249,10 +249,11 @@ impl Certificates {
     ///
     /// Returns an error if `pem` contains no certificate.
     pub fn set_agent_ca(&self, pem: &str) -> Result<(), SecurityError> {
-        let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| SecurityError::Pem {
-            expected: "certificate",
-            input: "the CA of auto_encrypt",
-        })?;
+        let certificate =
+            CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| tls::CertificateFileError::Pem {
+                expected: "certificate",
+                input: "the CA of auto_encrypt",
+            })?;
         self.update(|set| {
             if set.agent_ca.as_ref().is_none_or(|(_, known)| known != pem) {
                 let old = set

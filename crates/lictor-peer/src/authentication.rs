@@ -25,7 +25,7 @@ use crate::handshake::StreamKind;
 use crate::keyring::KeySet;
 use crate::security::{Security, SecurityMode};
 use crate::tcp_tls_stream::{KeyWatch, Stream};
-use crate::tls::{ClientVerifier, ExpectedName, ServerVerifier, Usage, provider};
+use lictor_net::tls::{ClientVerifier, ExpectedName, ServerVerifier, Usage, provider};
 
 const UNTRUSTED_CA: &str = "the peer's certificate was issued by an untrusted CA";
 const DIFFERENT_KEY: &str = "the peer uses a different cluster key";
@@ -222,7 +222,7 @@ impl<'a> Authentication<'a> {
         let name = policy.server_name_in(&hello.datacenter);
         let leaf = presented(stream).and_then(<[_]>::first).filter(|_| is_verified);
         match (leaf, ServerName::try_from(name.as_str())) {
-            (Some(leaf), Ok(parsed)) if crate::tls::verify_name(leaf, &parsed).is_ok() => {
+            (Some(leaf), Ok(parsed)) if lictor_net::tls::verify_name(leaf, &parsed).is_ok() => {
                 Ok(Role::ForeignServer)
             }
             _ => Err(format!(

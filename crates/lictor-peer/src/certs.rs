@@ -104,7 +104,7 @@ impl CaSummary {
     /// Describes the first certificate in `pem`. Returns `None` if there is no valid one.
     pub fn parse(pem: &str) -> Option<Self> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
-        let (certificate, fingerprint) = (crate::tls::parse(&der).ok()?, Sha256::digest(&der).to_vec());
+        let (certificate, fingerprint) = (lictor_net::tls::parse(&der).ok()?, Sha256::digest(&der).to_vec());
         let key_id =
             certificate
                 .extensions()
@@ -229,7 +229,7 @@ pub fn issue_to_agent(ca: &CertKeyPair, request: &AgentCertRequest<'_>) -> Resul
 /// Returns the node name in a DER certificate from [`issue_to_agent`], or `None` for any other certificate. One that
 /// cannot be parsed gets the empty name, which no node has.
 pub(crate) fn agent_node(certificate: &[u8]) -> Option<String> {
-    let certificate = crate::tls::parse(certificate).ok();
+    let certificate = lictor_net::tls::parse(certificate).ok();
     let Some(Ok(names)) = certificate
         .as_ref()
         .map(|parsed| parsed.subject_alternative_name())
@@ -246,7 +246,7 @@ pub(crate) fn agent_node(certificate: &[u8]) -> Option<String> {
 
 /// Returns the DNS names of a DER certificate, in lower case.
 pub(crate) fn dns_names(certificate: &[u8]) -> Vec<String> {
-    let Ok(certificate) = crate::tls::parse(certificate) else {
+    let Ok(certificate) = lictor_net::tls::parse(certificate) else {
         return Vec::new();
     };
     let names = certificate.subject_alternative_name().ok().flatten();
@@ -297,7 +297,7 @@ struct CaKey {
 impl CaKey {
     /// Returns `None` if the key is unsupported, or does not match the certificate.
     fn load(ca: &CertKeyPair) -> Option<Self> {
-        let pair = crate::tls::key_pair(ca.certificate.as_bytes(), ca.key.as_bytes()).ok()?;
+        let pair = lictor_net::tls::key_pair(ca.certificate.as_bytes(), ca.key.as_bytes()).ok()?;
         let (signer, algorithm) = [
             (
                 SignatureScheme::ECDSA_NISTP256_SHA256,
@@ -312,7 +312,7 @@ impl CaKey {
         ]
         .into_iter()
         .find_map(|(scheme, algorithm)| Some((pair.key.choose_scheme(&[scheme])?, algorithm)))?;
-        let certificate = crate::tls::parse(pair.cert.first()?).ok()?;
+        let certificate = lictor_net::tls::parse(pair.cert.first()?).ok()?;
         Some(Self {
             signer,
             algorithm,

@@ -122,20 +122,9 @@ pub enum SecurityError {
     /// The modified keyring could not be persisted. The keys in use are unchanged.
     #[error("failed to persist the keyring: {0}")]
     PersistFailed(#[source] io::Error),
-    /// A PEM input lacks a required item.
-    #[error("no PEM {expected} found in {input}")]
-    Pem {
-        /// The missing item, such as "certificate".
-        expected: &'static str,
-        /// A description of the input, such as "the key file".
-        input: &'static str,
-    },
-    /// The private key has an algorithm or size that the TLS library lacks.
-    #[error("unsupported private key; use RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519")]
-    UnsupportedKey,
-    /// The private key does not belong to the certificate.
-    #[error("the certificate does not match the private key")]
-    KeyMismatch,
+    /// A certificate, a private key or a CA file cannot be used.
+    #[error(transparent)]
+    File(#[from] lictor_net::tls::CertificateFileError),
     /// The certificate is not valid for this node's role, datacenter or domain.
     #[error("the certificate is not valid for a server of this cluster: {0}")]
     Certificate(String),

@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::authentication::TlsContext;
 use crate::error::SecurityError;
-use crate::tls::provider;
+use lictor_net::tls::provider;
 
 /// Minimum length of a cluster key. Matches the shortest key that Consul accepts for `encrypt`.
 pub const CLUSTER_KEY_MIN_BYTES: usize = 16;

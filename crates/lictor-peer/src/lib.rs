@@ -19,7 +19,7 @@
 //! * [`WanConnection`] leads to a server of another datacenter.
 //! * [`RpcError`] indicates whether an RPC is safe to retry.
 //! * [`Security`] selects certificates, cluster keys or plaintext. [`certs`] creates a CA and issues
-//!   certificates, and [`tls`] verifies them.
+//!   certificates, and [`lictor_net::tls`] verifies them.
 //!
 //! ```no_run
 //! # use std::{sync::Arc, time::{Duration, Instant}};
@@ -57,7 +57,6 @@ mod rpc;
 mod security;
 mod send_queue;
 mod tcp_tls_stream;
-pub mod tls;
 mod wan;
 mod wire;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use lictor_peer::tls::{ClientVerifier, ExpectedName, ServerVerifier, Trust};
+use lictor_net::tls::{ClientVerifier, ExpectedName, ServerVerifier, Trust};
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier as _;

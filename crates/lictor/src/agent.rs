@@ -10,6 +10,7 @@ mod memory_limit;
 mod peer_auth_record;
 mod peer_security;
 mod raft_kv_demo;
+mod raft_kv_demo_join;
 mod reload;
 mod retry_join;
 mod run;

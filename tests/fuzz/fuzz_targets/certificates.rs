@@ -9,7 +9,7 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use lictor_peer::tls::{ClientVerifier, ExpectedName, ServerVerifier, Trust};
+use lictor_net::tls::{ClientVerifier, ExpectedName, ServerVerifier, Trust};
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier as _;

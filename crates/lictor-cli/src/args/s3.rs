@@ -1,7 +1,7 @@
 //! Flags for S3-compatible object storage. The flags and their configuration file keys match those of
 //! Consul's `snapshot agent`.
 
-use lictor_client::s3::Secret;
+use crate::commands::snapshot::s3::Secret;
 use serde::Deserialize;
 
 /// Connection settings for an S3-compatible service. Unset flags fall back to environment variables.

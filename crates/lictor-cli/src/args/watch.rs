@@ -1,7 +1,7 @@
 //! Flags of the `watch` command.
 
 use clap::Args;
-use lictor_client::watch::{HandlerCommand, WatchParams};
+use lictor_config::{HandlerCommand, WatchParams};
 
 use super::connection::ClientArgs;
 

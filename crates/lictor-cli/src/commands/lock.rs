@@ -24,7 +24,7 @@ use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use lictor_client::subprocess;
+use crate::subprocess;
 use lictor_client::{ApiRequest, Client, ClientError};
 use lictor_proto::lock_session_name;
 use tokio::sync::{mpsc, watch};

@@ -4,12 +4,16 @@ mod agent;
 mod backup_log;
 mod inspect_output;
 mod point_in_time;
+pub(crate) mod s3;
 mod settings;
 mod storage;
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Read};
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
@@ -238,12 +242,22 @@ async fn restore(args: RestoreArgs, ui: &mut Ui<'_>) -> CommandResult {
     let failed = |error: &dyn std::fmt::Display| CommandError(format!("Error restoring snapshot: {error}"));
     let len_bytes = file.metadata().map_err(|error| failed(&error))?.len();
     let bar = progress_bar(ui, Some(len_bytes));
-    let body = RequestBody::file(file, bar.clone()).map_err(|error| failed(&error))?;
+    let body = file_body(Arc::new(file), 0..len_bytes, bar.clone());
     let restored = client.send(ApiRequest::put("snapshot", body)).await;
     bar.finish_and_clear();
     restored.map_err(|error| failed(&error))?;
     ui.line("Restored snapshot")?;
     Ok(())
+}
+
+/// Returns a body that streams a byte range of a file, and shows its position on `bar`.
+fn file_body(file: Arc<File>, range: Range<u64>, bar: indicatif::ProgressBar) -> RequestBody {
+    RequestBody::streamed(range, move |chunk, offset| {
+        // Other tasks, such as the renewal of a session, must keep running if the disk stalls.
+        tokio::task::block_in_place(|| file.read_exact_at(chunk, offset))?;
+        bar.set_position(offset + chunk.len() as u64);
+        Ok(())
+    })
 }
 
 async fn inspect(args: InspectArgs, ui: &mut Ui<'_>) -> CommandResult {

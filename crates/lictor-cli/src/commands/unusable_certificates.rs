@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use lictor_config::{KeyPairFiles, RuntimeConfig, read_pem};
-use lictor_peer::tls::{Trust, check_not_expired, key_pair};
+use lictor_net::tls::{Trust, check_not_expired, key_pair};
 
 /// A certificate that makes a start or a reload fail, or that other agents reject.
 pub(super) struct UnusableCertificate<'a> {

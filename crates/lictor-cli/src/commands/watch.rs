@@ -1,14 +1,15 @@
 //! Implements `watch`, which detects changes with blocking queries and passes each new result to a handler
 //! command.
 
-use lictor_client::watch::{HandlerCommand, RunningWatch, build_query};
-use lictor_client::{ApiRequest, subprocess};
+use lictor_client::ApiRequest;
+use lictor_config::build_query;
 use serde_json::Value;
 use tokio::net::unix::pipe;
 
 use super::job::{Job, JobSignals, Orphans, Received};
 use super::{CommandError, CommandResult, ExitCodeResult, Ui, query_failed};
 use crate::args::watch::WatchArgs;
+use crate::{RunningWatch, subprocess, watch_handler};
 
 pub(crate) async fn run(args: &WatchArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let query = build_query(&args.to_params()).map_err(|error| CommandError(error.to_string()))?;
@@ -64,7 +65,7 @@ async fn run_handler(
     ui: &mut Ui<'_>,
 ) -> Result<bool, CommandError> {
     std::io::Write::flush(&mut ui.out)?;
-    let command = args.to_handler().command(index, ui.env);
+    let command = watch_handler::command(&args.to_handler(), index, ui.env);
     let pipe_failed = |error| {
         CommandError(format!(
             "Error starting handler: failed to create a pipe: {error}"
@@ -76,7 +77,7 @@ async fn run_handler(
     let mut job = Job::spawn(command.as_std(), Some(&stdin), Orphans::Release)?;
     drop(stdin);
     // Such a process can keep the pipe open without reading it, so do not wait for the write.
-    tokio::spawn(HandlerCommand::feed(writer, value));
+    tokio::spawn(watch_handler::feed(writer, value));
     let mut stopped = false;
     let status = loop {
         tokio::select! {

@@ -1,5 +1,6 @@
 //! Tests which peers the handshake accepts and rejects.
 
+use lictor_net::tls::CertificateFileError;
 use lictor_peer::certs::{self, CaParams, CertKeyPair, CertRequest, CertUsage};
 use lictor_peer::{Certificates, NotSentReason, Role, RpcError, Security, SecurityError, TlsPolicy};
 
@@ -139,21 +140,24 @@ fn invalid_credentials_are_rejected_at_construction() {
     let other_key = load(policy("ih"), ca, own, ca_pair.key.as_bytes());
     let short = Security::cluster_key(&[0; 15]);
 
-    assert!(matches!(other_key, Err(SecurityError::KeyMismatch)));
+    assert!(matches!(
+        other_key,
+        Err(SecurityError::File(CertificateFileError::KeyMismatch))
+    ));
     assert!(matches!(wrong_name, Err(SecurityError::Certificate(_))));
     assert!(matches!(
         no_certificate,
-        Err(SecurityError::Pem {
+        Err(SecurityError::File(CertificateFileError::Pem {
             expected: "certificate",
             ..
-        })
+        }))
     ));
     assert!(matches!(
         no_key,
-        Err(SecurityError::Pem {
+        Err(SecurityError::File(CertificateFileError::Pem {
             expected: "private key",
             ..
-        })
+        }))
     ));
     assert!(matches!(
         short,

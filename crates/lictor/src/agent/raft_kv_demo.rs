@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use lictor_client::request_join;
 use lictor_config::{RaftKvDemoConfig, RuntimeConfig};
 use lictor_node::{ClusterMembership, Node};
 use tokio::time::{Instant, sleep, timeout_at};
+
+use super::raft_kv_demo_join::request_join;
 
 /// The initial and the maximum backoff between join attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));

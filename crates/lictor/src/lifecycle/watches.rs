@@ -1,8 +1,8 @@
 //! Runs the watches defined in the configuration. Each watch queries this agent's own HTTP API and runs its
 //! handler on every change.
 
-use lictor_client::watch::RunningWatch;
-use lictor_client::{Client, ClientError, Endpoint, subprocess};
+use lictor_cli::{RunningWatch, subprocess, watch_handler};
+use lictor_client::{Client, ClientError, Endpoint};
 use lictor_config::{ListenAddr, RuntimeConfig, WatchConfig, WatchHandler, connectable_addr};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -96,9 +96,8 @@ async fn handle(handler: &WatchHandler, state: &Value, index: u64) -> anyhow::Re
     match handler {
         WatchHandler::Http(webhook) => Ok(webhook.notify(state.to_string(), index).await?),
         WatchHandler::Command(command) => {
-            let (mut child, write_stdin) = command.spawn(state, index, &|name| std::env::var_os(name))?;
-            let ((), status) = tokio::join!(write_stdin, child.wait());
-            subprocess::exit_error(status?).map_or(Ok(()), |reason| Err(anyhow::Error::msg(reason)))
+            let status = watch_handler::run(command, state, index).await?;
+            subprocess::exit_error(status).map_or(Ok(()), |reason| Err(anyhow::Error::msg(reason)))
         }
     }
 }

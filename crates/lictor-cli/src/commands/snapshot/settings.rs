@@ -6,8 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::s3::{self, Bucket, Secret};
 use lictor_client::os_error;
-use lictor_client::s3::{self, Bucket, Secret};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 

@@ -16,8 +16,8 @@ use std::io::{self, Seek as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use super::s3::{Bucket, S3Error};
 use indicatif::ProgressBar;
-use lictor_client::s3::{Bucket, S3Error};
 use lictor_client::{Client, os_error};
 
 use super::{CommandError, Ui, progress_bar, save_to};

@@ -1,19 +1,11 @@
 //! Watches, which detect changes with blocking queries and pass each new result to a handler. Both
 //! `lictor watch` and the watches in the agent's configuration use this module.
 
-mod command;
-mod query;
-mod webhook;
-
 use std::time::Duration;
 
+use lictor_client::{ApiResponse, Client, ClientError};
+use lictor_config::{ResponseKind, WatchQuery};
 use serde_json::{Map, Value};
-
-use crate::{ApiResponse, Client, ClientError};
-pub use command::{HandlerCommand, SpawnError};
-use query::{ResponseKind, send_query};
-pub use query::{WatchParams, WatchParamsError, WatchQuery, build_query};
-pub use webhook::{Webhook, WebhookError};
 
 /// Retry delay after the first failure. It grows with the square of the number of consecutive failures.
 const RETRY_BASE_DELAY: Duration = Duration::from_secs(5);
@@ -49,7 +41,15 @@ impl RunningWatch {
     /// Returns the query's error and the delay that the caller should wait before retrying.
     pub async fn next(&mut self) -> Result<Value, (ClientError, Duration)> {
         loop {
-            let response = send_query(&mut self.client, &self.query, self.last.index).await;
+            let index = (self.last.index > 0).then(|| self.last.index.to_string());
+            let response = self
+                .client
+                .send(self.query.request().with_optional("index", index))
+                .await;
+            let response = response.and_then(|response| match self.query.response_kind {
+                ResponseKind::Key | ResponseKind::Prefix => Ok(response),
+                ResponseKind::Events | ResponseKind::Any => response.require_found(),
+            });
             match response.and_then(|response| self.last.update(&response, self.query.response_kind)) {
                 Ok(change) => {
                     self.failures = 0;

@@ -1,8 +1,7 @@
 //! Validates the parameters of a watch and translates them into an API request.
 
+use lictor_client::{ApiRequest, strip_leading_slash};
 use lictor_proto::go_compat::parse_bool;
-
-use crate::{ApiRequest, ApiResponse, Client, ClientError, strip_leading_slash};
 
 /// The unvalidated parameters that select the data to watch. An empty value means that the parameter is not set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -58,12 +57,21 @@ pub enum WatchParamsError {
 pub struct WatchQuery {
     path: String,
     parameters: Vec<(&'static str, String)>,
-    pub(super) response_kind: ResponseKind,
+    /// How to interpret the response.
+    pub response_kind: ResponseKind,
+}
+
+impl WatchQuery {
+    /// Returns the request, without an index.
+    pub fn request(&self) -> ApiRequest<'_> {
+        let request = ApiRequest::get(&self.path);
+        (self.parameters.iter()).fold(request, |request, (name, value)| request.with(name, value))
+    }
 }
 
 /// How the response body of a watch is interpreted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ResponseKind {
+pub enum ResponseKind {
     /// A list with at most one KV entry.
     Key,
     /// A list of KV entries, or 404 if there are none.
@@ -172,23 +180,4 @@ fn parameters(
         query.push(("filter", params.filter.clone()));
     }
     Ok(query)
-}
-
-pub(super) async fn send_query(
-    client: &mut Client,
-    query: &WatchQuery,
-    index: u64,
-) -> Result<ApiResponse, ClientError> {
-    let mut request = ApiRequest::get(&query.path);
-    for (name, value) in &query.parameters {
-        request = request.with(name, value);
-    }
-    if index > 0 {
-        request = request.with("index", index.to_string());
-    }
-    let response = client.send(request).await?;
-    match query.response_kind {
-        ResponseKind::Key | ResponseKind::Prefix => Ok(response),
-        ResponseKind::Events | ResponseKind::Any => response.require_found(),
-    }
 }

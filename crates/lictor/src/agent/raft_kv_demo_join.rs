@@ -1,14 +1,13 @@
 //! Joins a node to a cluster through the Raft-KV-Demo compatibility API (`lictor raft-kv-demo`): sends
 //! `GET /join` to any member, which redirects to the leader.
 
+use http::{HeaderMap, Method, StatusCode};
 use lictor_outbound::{OutboundError, Request, TlsOptions, encode_query};
 use lictor_proto::HostPort;
-use reqwest::header::HeaderMap;
-use reqwest::{Method, StatusCode};
 
 /// The reason a join request failed.
 #[derive(Debug, thiserror::Error)]
-pub enum JoinError {
+pub(super) enum JoinError {
     /// No response was received.
     #[error(transparent)]
     Transport(#[from] OutboundError),
@@ -30,7 +29,7 @@ pub enum JoinError {
 /// # Errors
 ///
 /// Returns a [`JoinError`] if the request fails or is rejected.
-pub async fn request_join(member: &HostPort, name: &str, raddr: &HostPort) -> Result<(), JoinError> {
+pub(super) async fn request_join(member: &HostPort, name: &str, raddr: &HostPort) -> Result<(), JoinError> {
     let query = encode_query(&[("id", name), ("addr", &raddr.to_string())]);
     let request = Request {
         method: Method::GET,

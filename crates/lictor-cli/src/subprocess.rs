@@ -5,9 +5,8 @@ use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
 
+use lictor_client::os_error;
 use tokio::process::Command;
-
-use crate::os_error;
 
 /// Builds a command from `argv`. With `shell`, the arguments are joined and passed to the user's shell.
 /// Otherwise the first one is the program.

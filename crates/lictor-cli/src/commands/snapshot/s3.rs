@@ -16,7 +16,8 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::body::Body as _;
 use hyper::{StatusCode, header};
 use indicatif::ProgressBar;
-pub use lictor_outbound::aws::{AwsVariables, Credentials};
+use lictor_client::{Address, RequestBody};
+pub(crate) use lictor_outbound::aws::{AwsVariables, Credentials};
 use lictor_outbound::aws::{PAYLOAD_HASH_HEADER, find_credentials, service_url, sign};
 use lictor_outbound::{
     CloudRequest, Environment, OutboundError, TlsOptions, client_builder, encode_query, escape, read_body,
@@ -27,8 +28,7 @@ use reqwest::{Body, Method, Response, Url};
 use roxmltree::Document;
 use time::OffsetDateTime;
 
-use crate::connection_settings::{Address, parse_address};
-use crate::request_body::RequestBody;
+use super::file_body;
 
 /// Size of each part of a multipart upload. Files larger than this are uploaded in parts, so a broken
 /// connection loses at most one part.
@@ -58,7 +58,7 @@ const DEFAULT_REGION: &str = "us-east-1";
 
 /// The error of an S3 operation. Each message is one line and suggests a remedy where possible.
 #[derive(Debug, thiserror::Error)]
-pub enum S3Error {
+pub(crate) enum S3Error {
     /// A setting is missing or invalid, or there are no credentials.
     #[error("{0}")]
     Setup(String),
@@ -80,25 +80,25 @@ pub enum S3Error {
 
 /// The location and credentials of a bucket.
 #[derive(Debug, Clone, Default)]
-pub struct S3Settings {
+pub(crate) struct S3Settings {
     /// The name of the bucket.
-    pub bucket: String,
+    pub(crate) bucket: String,
     /// The AWS region of the bucket. Required unless `endpoint` is set.
-    pub region: Option<String>,
+    pub(crate) region: Option<String>,
     /// Scheme, host and port of the service. Defaults to the Amazon S3 endpoint of the region.
-    pub endpoint: Option<String>,
+    pub(crate) endpoint: Option<String>,
     /// Defaults to the same sources as cloud auto-join, such as the role of an instance.
-    pub credentials: Option<Credentials>,
+    pub(crate) credentials: Option<Credentials>,
     /// Whether to put the bucket name in the URL path instead of the host name.
-    pub path_style: bool,
+    pub(crate) path_style: bool,
     /// Server-side encryption headers for new objects.
-    pub encryption: Vec<(&'static str, String)>,
+    pub(crate) encryption: Vec<(&'static str, String)>,
 }
 
 /// A string that is redacted in `Debug` output.
 #[derive(Clone, Default, serde::Deserialize)]
 #[serde(transparent)]
-pub struct Secret(pub String);
+pub(crate) struct Secret(pub String);
 
 impl From<String> for Secret {
     fn from(text: String) -> Self {
@@ -114,7 +114,7 @@ impl std::fmt::Debug for Secret {
 
 /// A client for one bucket; see the [module documentation](self). Requests are sent sequentially.
 #[derive(Debug, Clone)]
-pub struct Bucket {
+pub(crate) struct Bucket {
     name: String,
     region: String,
     /// The URL of the bucket, to which an object's key is appended.
@@ -164,7 +164,7 @@ impl Bucket {
     /// # Errors
     ///
     /// Returns [`S3Error::Setup`] if the region or endpoint is missing or invalid.
-    pub fn new(settings: S3Settings) -> Result<Self, S3Error> {
+    pub(crate) fn new(settings: S3Settings) -> Result<Self, S3Error> {
         let region = match (settings.region, &settings.endpoint) {
             (Some(region), _) => region,
             (None, Some(_)) => DEFAULT_REGION.to_owned(),
@@ -181,7 +181,7 @@ impl Bucket {
                 settings.bucket
             ))
         };
-        let is_ip = match parse_address(&endpoint, true) {
+        let is_ip = match Address::parse(&endpoint, true) {
             Ok((Address::Tcp { host, .. }, _)) => host.parse::<IpAddr>().is_ok(),
             Ok((Address::Unix(_), _)) => {
                 return Err(invalid(
@@ -232,7 +232,7 @@ impl Bucket {
 
     /// Returns a client for the same bucket that uses its own connection.
     #[must_use]
-    pub fn with_new_connection(&self) -> Self {
+    pub(crate) fn with_new_connection(&self) -> Self {
         Self {
             client: None,
             ..self.clone()
@@ -240,7 +240,7 @@ impl Bucket {
     }
 
     /// Returns the bucket's name.
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
@@ -249,7 +249,7 @@ impl Bucket {
     /// # Errors
     ///
     /// Returns an [`S3Error`] if the file cannot be read or the upload fails.
-    pub async fn put(&mut self, key: &str, file: File, bar: &ProgressBar) -> Result<(), S3Error> {
+    pub(crate) async fn put(&mut self, key: &str, file: File, bar: &ProgressBar) -> Result<(), S3Error> {
         let len_bytes = file.metadata()?.len();
         let (file, mut headers) = (Arc::new(file), self.encryption.clone());
         if len_bytes <= PART_BYTES {
@@ -345,7 +345,7 @@ impl Bucket {
     /// # Errors
     ///
     /// Returns an [`S3Error`] if the download fails or the file cannot be written.
-    pub async fn get(&mut self, key: &str, out: &mut File, bar: &ProgressBar) -> Result<(), S3Error> {
+    pub(crate) async fn get(&mut self, key: &str, out: &mut File, bar: &ProgressBar) -> Result<(), S3Error> {
         let mut response = self
             .send(Operation::new(Method::GET, "GetObject", key, &[]))
             .await?;
@@ -365,7 +365,7 @@ impl Bucket {
     /// # Errors
     ///
     /// Returns an [`S3Error`] if a request fails.
-    pub async fn list(&mut self, prefix: &str) -> Result<Vec<String>, S3Error> {
+    pub(crate) async fn list(&mut self, prefix: &str) -> Result<Vec<String>, S3Error> {
         let (mut keys, mut next) = (Vec::new(), None::<String>);
         loop {
             let mut query = vec![("list-type", "2"), ("prefix", prefix)];
@@ -388,7 +388,7 @@ impl Bucket {
     /// # Errors
     ///
     /// Returns an [`S3Error`] if the request fails.
-    pub async fn delete(&mut self, key: &str) -> Result<(), S3Error> {
+    pub(crate) async fn delete(&mut self, key: &str) -> Result<(), S3Error> {
         self.send_and_read(Operation::new(Method::DELETE, "DeleteObject", key, &[]))
             .await
             .map(drop)
@@ -621,7 +621,7 @@ fn part(
         offset += len as u64;
     }
     Ok((
-        RequestBody::part(file, span, bar.clone()),
+        file_body(Arc::clone(file), span, bar.clone()),
         STANDARD.encode(digest.finalize()),
     ))
 }

@@ -19,11 +19,34 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 use x509_parser::asn1_rs::{Any, FromDer as _};
 use x509_parser::prelude::{X509Certificate, X509Version};
 
-pub use self::trust::Trust;
-pub(crate) use self::trust::Usage;
-use crate::error::SecurityError;
+pub use self::trust::{Trust, Usage};
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(crypto::ring::default_provider()));
+
+/// The reason why a certificate, a private key or a CA file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateFileError {
+    /// A PEM input lacks a required item.
+    #[error("no PEM {expected} found in {input}")]
+    Pem {
+        /// The missing item, such as "certificate".
+        expected: &'static str,
+        /// A description of the input, such as "the key file".
+        input: &'static str,
+    },
+    /// The private key has an algorithm or size that the TLS library lacks.
+    #[error("unsupported private key; use RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519")]
+    UnsupportedKey,
+    /// The private key does not belong to the certificate.
+    #[error("the certificate does not match the private key")]
+    KeyMismatch,
+    /// The certificate has expired, or is not valid yet.
+    #[error("{0}")]
+    OutsideValidity(String),
+    /// The TLS library rejected the certificate.
+    #[error("invalid TLS configuration: {0}")]
+    Tls(#[from] Error),
+}
 
 /// The name for which a server's certificate must be valid.
 #[derive(Debug, Clone)]
@@ -127,7 +150,7 @@ impl ClientVerifier {
 
     /// Requests a certificate, and verifies only that the client holds its private key. The caller must verify
     /// the certificate after the handshake.
-    pub(crate) fn deferred() -> Arc<Self> {
+    pub fn deferred() -> Arc<Self> {
         Arc::new(Self {
             trust: None,
             subjects: Vec::new(),
@@ -185,23 +208,23 @@ impl ClientCertVerifier for ClientVerifier {
 /// # Errors
 ///
 /// Returns an error if an input lacks its item, or if the key is unsupported or does not match the certificate.
-pub fn key_pair(certificate: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, SecurityError> {
+pub fn key_pair(certificate: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, CertificateFileError> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificate).collect();
     let chain = chain
         .ok()
         .filter(|chain| !chain.is_empty())
-        .ok_or(SecurityError::Pem {
+        .ok_or(CertificateFileError::Pem {
             expected: "certificate",
             input: "the certificate file",
         })?;
-    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| SecurityError::Pem {
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| CertificateFileError::Pem {
         expected: "private key",
         input: "the key file",
     })?;
     let key = PROVIDER.key_provider.load_private_key(key);
-    let key = key.map_err(|_| SecurityError::UnsupportedKey)?;
+    let key = key.map_err(|_| CertificateFileError::UnsupportedKey)?;
     if key.public_key().as_deref() != Some(parse(&chain[0])?.public_key().raw) {
-        return Err(SecurityError::KeyMismatch);
+        return Err(CertificateFileError::KeyMismatch);
     }
     Ok(Arc::new(CertifiedKey::new(chain, key)))
 }
@@ -211,12 +234,12 @@ pub fn key_pair(certificate: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, Sec
 ///
 /// # Errors
 ///
-/// Returns [`SecurityError::Unusable`] with the validity period if one is not.
-pub fn check_not_expired(pair: &CertifiedKey) -> Result<(), SecurityError> {
+/// Returns [`CertificateFileError::OutsideValidity`] with the validity period if one is not.
+pub fn check_not_expired(pair: &CertifiedKey) -> Result<(), CertificateFileError> {
     let check = |name: &str, certificate: &X509Certificate<'_>| {
         let validity = certificate.validity();
         trust::check_validity(certificate, UnixTime::now()).map_err(|error| {
-            SecurityError::Unusable(match error {
+            CertificateFileError::OutsideValidity(match error {
                 CertificateError::NotValidYet => format!(
                     "{name} is not valid until {}; check the clock of this host",
                     validity.not_before
@@ -233,12 +256,17 @@ pub fn check_not_expired(pair: &CertifiedKey) -> Result<(), SecurityError> {
     results.reduce(Result::or).unwrap_or(Ok(()))
 }
 
-pub(crate) fn provider() -> Arc<CryptoProvider> {
+/// Returns the cryptography that all connections use.
+pub fn provider() -> Arc<CryptoProvider> {
     Arc::clone(&PROVIDER)
 }
 
 /// Verifies that a subject alternative name of `leaf` matches `name`. As in Go, the common name does not count.
-pub(crate) fn verify_name(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), Error> {
+///
+/// # Errors
+///
+/// Returns an error if none does.
+pub fn verify_name(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), Error> {
     if parse(leaf)?.version() != X509Version::V3 {
         return Err(Error::General(format!(
             "the certificate is not valid for {}, because X.509 version 1 has no subject alternative names; \
@@ -249,7 +277,12 @@ pub(crate) fn verify_name(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> R
     verify_server_name(&ParsedCertificate::try_from(leaf)?, name)
 }
 
-pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
+/// Parses a certificate in DER form.
+///
+/// # Errors
+///
+/// Returns an error if `der` is not exactly one certificate.
+pub fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
     match X509Certificate::from_der(der) {
         Ok(([], certificate)) => Ok(certificate),
         _ => Err(CertificateError::BadEncoding.into()),

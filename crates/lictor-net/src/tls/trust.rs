@@ -16,16 +16,17 @@ use rustls::{CertificateError, Error};
 use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, KeyUsage, VerifiedPath};
 use x509_parser::prelude::{ParsedExtension, X509Certificate, X509Version};
 
-use super::{PROVIDER, is_signed_by, parse, sequence_field};
-use crate::error::SecurityError;
+use super::{CertificateFileError, PROVIDER, is_signed_by, parse, sequence_field};
 
 /// Maximum number of intermediate certificates above a leaf that webpki does not verify.
 const INTERMEDIATES_MAX: usize = 6;
 
 /// The side of a connection that a certificate authenticates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Usage {
+pub enum Usage {
+    /// The side that accepts the connection.
     Server,
+    /// The side that opens it.
     Client,
 }
 
@@ -78,11 +79,11 @@ impl Trust {
     ///
     /// # Errors
     ///
-    /// Returns [`SecurityError::Pem`] if the text contains no valid certificate.
-    pub fn from_pem(pem: &[u8]) -> Result<Self, SecurityError> {
+    /// Returns [`CertificateFileError::Pem`] if the text contains no valid certificate.
+    pub fn from_pem(pem: &[u8]) -> Result<Self, CertificateFileError> {
         let trust = Self::new(CertificateDer::pem_slice_iter(pem).flatten());
         if trust.certificates.is_empty() {
-            return Err(SecurityError::Pem {
+            return Err(CertificateFileError::Pem {
                 expected: "certificate",
                 input: "the CA file",
             });
@@ -100,7 +101,11 @@ impl Trust {
     }
 
     /// Verifies that `leaf` is valid at `now` for `usage`, and leads to a trusted certificate. Ignores its names.
-    pub(crate) fn verify(
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason for which the certificate is rejected.
+    pub fn verify(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use hyper::header::{self, HeaderMap, HeaderValue};
-use hyper::{Method, StatusCode, Uri};
-use lictor_outbound::{OutboundError, Request, TlsOptions};
+use http::header::{self, HeaderMap, HeaderValue};
+use http::{Method, StatusCode, Uri};
+
+use crate::{OutboundError, Request, TlsOptions};
 
 /// The reason a watch's HTTP handler was not notified.
 #[derive(Debug, thiserror::Error)]
