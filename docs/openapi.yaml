@@ -2446,6 +2446,10 @@ components:
           description: Extension. The session expires one TTL after its last renewal instead of two.
           type: boolean
           default: false
+        Nodeless:
+          description: Extension. The session belongs to no node. It needs a `TTL`, and cannot have a `Node` or checks.
+          type: boolean
+          default: false
         LockDelay:
           description: |
             How long the session's keys cannot be acquired after it ends. The effective maximum is 60 seconds. A number below
@@ -2496,7 +2500,7 @@ components:
           const: true
         Nodeless:
           description: |
-            Extension. Present if the session was created from another datacenter without `Node`. It belongs to no node of the
+            Extension. Present if it was set, or if the session came from another datacenter without `Node`. It belongs to no node of the
             catalog, and `Node` has the form `NODE.DATACENTER`.
           type: boolean
           const: true

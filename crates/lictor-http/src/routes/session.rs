@@ -37,12 +37,8 @@ pub(crate) async fn create(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         None if !ctx.has_content_type() => bytes::Bytes::new(),
         _ => ctx.body(BODY_MAX_BYTES).await?,
     };
-    let row = match ctx.caller.foreign() {
-        None => request::decode(&body, ctx.agent_node())
-            .map(|request| request.into_row().map_err(ApiError::internal)),
-        Some(_) => request::decode(&body, "").map(|request| request.into_foreign_row(ctx.agent_node())),
-    };
-    let row = row.map_err(|cause| ApiError::decode(&cause))??;
+    let request = request::decode(&body).map_err(|cause| ApiError::decode(&cause))?;
+    let row = request.into_row_of(ctx.agent_node(), ctx.caller.foreign().is_some())?;
     let permit = {
         // ACL rules are case-sensitive but node names are not, so authorize against the name as the catalog
         // spells it.
@@ -328,9 +324,9 @@ mod tests {
 
     #[test]
     fn session_fields_are_in_consul_order() {
-        let mut row = request::decode(br#"{"Name":"n<","TTL":"10s"}"#, "node")
+        let mut row = request::decode(br#"{"Name":"n<","TTL":"10s"}"#)
             .unwrap()
-            .into_row()
+            .into_row("node")
             .unwrap();
         row.id = bytes::Bytes::from_static(&[0x8a; 16]);
         row.create_index = 7;
@@ -349,9 +345,9 @@ mod tests {
     #[test]
     fn check_lists_distinguish_null_from_empty() {
         let render = |body: &str| {
-            let row = request::decode(body.as_bytes(), "node")
+            let row = request::decode(body.as_bytes())
                 .unwrap()
-                .into_row()
+                .into_row("node")
                 .unwrap();
             render_single(Some(&row)).body_text()
         };

@@ -70,7 +70,7 @@ pub(crate) async fn adopt(mut ctx: RequestContext) -> Result<Reply, ApiError> {
 fn decode_session(value: &Value) -> Result<SessionRow, String> {
     let id = value["ID"].as_str().and_then(SessionId::parse);
     let id = id.ok_or("imported session has a missing or invalid ID")?;
-    let mut row = request::decode(value.to_string().as_bytes(), "")?.into_row()?;
+    let mut row = request::decode(value.to_string().as_bytes())?.into_row("")?;
     row.id = bytes::Bytes::copy_from_slice(&id.0);
     row.is_nodeless = value["Nodeless"] == true;
     Ok(row)

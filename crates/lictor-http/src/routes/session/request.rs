@@ -18,11 +18,14 @@ const SERF_HEALTH: &str = "serfHealth";
 #[derive(Debug)]
 pub(super) struct SessionRequest {
     name: String,
-    node: String,
+    /// `None` selects the agent that has received the request.
+    node: Option<String>,
     behavior: String,
     ttl: String,
     /// Lictor extension: the session expires one TTL after its last renewal, instead of two.
     ttl_exact: bool,
+    /// Lictor extension: the session belongs to no node.
+    is_nodeless: bool,
     lock_delay_ns: i64,
     /// The deprecated `Checks` field. `null` is treated as an empty list.
     checks: Option<Vec<String>>,
@@ -37,13 +40,14 @@ pub(super) struct SessionRequest {
 /// # Errors
 ///
 /// Returns the text to report after `Request decode failed: `.
-pub(super) fn decode(body: &[u8], this_node: &str) -> Result<SessionRequest, String> {
+pub(super) fn decode(body: &[u8]) -> Result<SessionRequest, String> {
     let mut request = SessionRequest {
         name: String::new(),
-        node: this_node.to_owned(),
+        node: None,
         behavior: String::new(),
         ttl: String::new(),
         ttl_exact: false,
+        is_nodeless: false,
         lock_delay_ns: nanos(LOCK_DELAY_DEFAULT),
         checks: None,
         node_checks: Some(vec![SERF_HEALTH.to_owned()]),
@@ -74,7 +78,8 @@ impl SessionRequest {
             // For all other fields, `null` keeps the default.
             _ if value.is_null() => {}
             "name" => self.name = go_json::string(value, name)?,
-            "node" => self.node = go_json::string(value, name)?,
+            "node" => self.node = Some(go_json::string(value, name)?),
+            "nodeless" => self.is_nodeless = go_json::flag(&value, name)?,
             "behavior" => self.behavior = go_json::string(value, name)?,
             "ttl" => self.ttl = go_json::string(value, name)?,
             "ttlexact" => self.ttl_exact = go_json::flag(&value, name)?,
@@ -93,8 +98,9 @@ impl SessionRequest {
     ///
     /// Returns Consul's error text, checking in Consul's order: the behavior, then the TTL's syntax. The
     /// leader checks the TTL's range, and the state machine checks the node and its health checks.
-    pub(super) fn into_row(self) -> Result<SessionRow, String> {
-        if self.node.is_empty() {
+    pub(super) fn into_row(self, agent: &str) -> Result<SessionRow, String> {
+        let node = self.node.clone().unwrap_or_else(|| agent.to_owned());
+        if node.is_empty() {
             return Err("Must provide Node".to_owned());
         }
         let behavior = match self.behavior.as_str() {
@@ -111,7 +117,7 @@ impl SessionRequest {
         Ok(SessionRow {
             id: bytes::Bytes::copy_from_slice(lictor_node::RequestWrite::generate_id("id").as_bytes()),
             name: self.name,
-            node: self.node,
+            node,
             lock_delay_ns: self.lock_delay_ns,
             behavior: behavior.into(),
             ttl: self.ttl,
@@ -127,15 +133,30 @@ impl SessionRequest {
         })
     }
 
-    /// Like [`Self::into_row`], for a request from another datacenter. Without a `Node`, the session belongs to no node of the
-    /// catalog, and is shown as `origin`: this datacenter cannot tell whether the client's host is alive.
+    /// Like [`Self::into_row`], but may create a session that belongs to no node of the catalog, and is shown as `agent`. A
+    /// request asks for that with `Nodeless`. It is also the default for one that `is_foreign`, because this datacenter
+    /// cannot tell whether a host in another one is alive.
     ///
     /// # Errors
     ///
-    /// Also returns 400 if such a session has no TTL, or has checks.
-    pub(super) fn into_foreign_row(mut self, origin: &str) -> Result<SessionRow, ApiError> {
-        if !self.node.is_empty() {
-            return self.into_row().map_err(ApiError::internal);
+    /// Also returns 400 if such a session has a `Node`, no TTL, or checks.
+    pub(super) fn into_row_of(mut self, agent: &str, is_foreign: bool) -> Result<SessionRow, ApiError> {
+        let names_node = self.node.as_ref().is_some_and(|node| !node.is_empty());
+        if !self.is_nodeless && (names_node || !is_foreign) {
+            return self.into_row(agent).map_err(ApiError::internal);
+        }
+        let is_requested = self.is_nodeless;
+        let invalid = |rule: &str| {
+            ApiError::bad_request(if is_requested {
+                format!("A nodeless session {rule}")
+            } else {
+                format!(
+                    "A session from another datacenter {rule}, unless its Node names a node of this datacenter"
+                )
+            })
+        };
+        if names_node {
+            return Err(invalid("cannot have a Node"));
         }
         let node_checks = self.node_checks.as_ref().filter(|_| self.names_node_checks);
         let has_checks = [node_checks, self.checks.as_ref()]
@@ -147,16 +168,12 @@ impl SessionRequest {
                 .as_ref()
                 .is_some_and(|checks| !checks.is_empty());
         if has_checks {
-            return Err(ApiError::bad_request(
-                "A session from another datacenter cannot have checks, unless its Node names a node of this datacenter",
-            ));
+            return Err(invalid("cannot have checks"));
         }
-        (self.node, self.node_checks) = (origin.to_owned(), Some(Vec::new()));
-        let row = self.into_row().map_err(ApiError::internal)?;
+        (self.node, self.node_checks) = (None, Some(Vec::new()));
+        let row = self.into_row(agent).map_err(ApiError::internal)?;
         if row.ttl_ms == 0 {
-            return Err(ApiError::bad_request(
-                "A session from another datacenter must have a TTL, unless its Node names a node of this datacenter",
-            ));
+            return Err(invalid("must have a TTL"));
         }
         Ok(SessionRow {
             is_nodeless: true,
@@ -240,7 +257,7 @@ mod tests {
     use super::*;
 
     fn row(body: &str) -> Result<SessionRow, String> {
-        decode(body.as_bytes(), "here")?.into_row()
+        decode(body.as_bytes())?.into_row("node")
     }
 
     #[test]
@@ -365,7 +382,7 @@ mod tests {
             r#"{"Checks":"x"}"#,
             r#"{"ServiceChecks":["nope"]}"#,
         ] {
-            assert!(decode(body.as_bytes(), "here").is_err(), "{body}");
+            assert!(decode(body.as_bytes()).is_err(), "{body}");
         }
         assert!(row(r#"{"Foo":1,"ID":"x"} trailing"#).is_ok());
     }
