@@ -62,6 +62,7 @@ mod server_maintenance;
 mod server_rules;
 mod session_endings;
 mod sessions;
+mod several_addresses;
 mod single_faults;
 mod state_quota;
 mod stored_settings;

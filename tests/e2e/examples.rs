@@ -12,13 +12,14 @@ mod distributed_lock;
 mod leader_election;
 
 use anyhow::{Result, ensure};
-use lictor_examples::{Client, run_example_at};
+use lictor_client::Client;
+use lictor_examples::run_example;
 use lictor_tests::Server;
 
 async fn check<F: Future<Output = Result<()>>>(example: impl FnOnce(Client) -> F) -> Result<()> {
     let server = Server::start()?;
 
-    run_example_at(&format!("http://{}", server.http_addr()), example).await?;
+    run_example(Some(server.http_addr().to_string()), example).await?;
 
     let remaining = server.get("/v1/kv/examples/?keys")?;
     ensure!(

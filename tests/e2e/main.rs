@@ -14,6 +14,7 @@ mod backups;
 mod blocking_queries;
 mod cli;
 mod client_isolation;
+mod client_library;
 mod command_costs;
 mod commands;
 mod config;

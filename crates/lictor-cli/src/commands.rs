@@ -45,6 +45,9 @@ use lictor_config::DefinitionValidators;
 
 use crate::args::connection::ClientArgs;
 
+/// The header in which the member list explains why the agent knows no leader.
+const NO_LEADER_HEADER: &str = "X-Lictor-No-Leader";
+
 /// A command failure. The message is printed to standard error, and the process exits with code 1.
 #[derive(Debug)]
 pub(crate) struct CommandError(pub(crate) String);
@@ -122,14 +125,27 @@ impl Ui<'_> {
     /// Like [`Self::client`], for a command whose endpoints ignore `?dc`. Fails if `-datacenter` names another datacenter
     /// than the agent's, because the command would act on the wrong one.
     pub(crate) async fn local_client(&mut self, args: &ClientArgs) -> Result<Client, CommandError> {
-        let mut client = self.client(args)?;
-        match other_datacenter(&mut client, args).await? {
+        let client = self.client(args)?;
+        match other_datacenter(&client, args).await? {
             None => Ok(client),
             Some(name) => Err(CommandError(format!(
                 "This command cannot be forwarded to datacenter {name}. Remove -datacenter, and set -http-addr to an \
                  agent in {name}."
             ))),
         }
+    }
+
+    /// Like [`Self::local_client`], for a command that changes or records one agent. Fails if there are several addresses,
+    /// because the command would act on whichever responds.
+    pub(crate) async fn single_client(&mut self, args: &ClientArgs) -> Result<Client, CommandError> {
+        let client = self.local_client(args).await?;
+        if client.has_several_addresses() {
+            return Err(CommandError(
+                "This command acts on one agent, but has a list of addresses. Set -http-addr to the address of that agent."
+                    .to_owned(),
+            ));
+        }
+        Ok(client)
     }
 
     /// Reads a data argument that is a literal, `@FILE`, or `-` for standard input.
@@ -153,7 +169,7 @@ impl Ui<'_> {
 
 /// Returns the value of `-datacenter`, unless that is the agent's own datacenter.
 pub(crate) async fn other_datacenter<'a>(
-    client: &mut Client,
+    client: &Client,
     args: &'a ClientArgs,
 ) -> Result<Option<&'a str>, CommandError> {
     let Some(name) = args.datacenter.as_deref().filter(|name| !name.is_empty()) else {

@@ -31,7 +31,7 @@ use clap::{CommandFactory as _, FromArgMatches as _};
 pub use args::raft_kv_demo::RaftKvDemoArgs;
 pub use args::recover::RecoverArgs;
 pub use commands::version::{CONSUL_VERSION, VERSION};
-pub use running_watch::RunningWatch;
+pub use running_watch::start_watch;
 pub use stdout::{is_consul, program_name};
 
 use lictor_config::{ConfigSources, DefinitionValidators};

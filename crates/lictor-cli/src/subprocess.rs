@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
 
-use lictor_client::os_error;
+use lictor_client::{Client, os_error};
 use tokio::process::Command;
 
 /// Builds a command from `argv`. With `shell`, the arguments are joined and passed to the user's shell.
@@ -21,6 +21,20 @@ pub fn command(argv: &[String], shell: bool, env: &dyn Fn(&str) -> Option<OsStri
     let mut command = Command::new(argv.next().map_or("", String::as_str));
     command.args(argv);
     command
+}
+
+/// Replaces a list of addresses with the one in use, in a child's environment. Consul's clients take no list.
+pub(crate) fn pass_one_address(
+    command: &mut Command,
+    client: &Client,
+    env: &dyn Fn(&str) -> Option<OsString>,
+) {
+    for (name, is_added) in [("CONSUL_HTTP_ADDR", true), ("LICTOR_HTTP_ADDR", false)] {
+        let is_list = env(name).map(|value| value.as_encoded_bytes().contains(&b','));
+        if is_list == Some(true) || client.has_several_addresses() && (is_added || is_list.is_some()) {
+            command.env(name, client.address_text());
+        }
+    }
 }
 
 /// Formats a failure to start a program as Go's `os/exec` does.

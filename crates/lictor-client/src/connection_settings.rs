@@ -7,11 +7,14 @@ use std::path::PathBuf;
 use crate::{ClientError, os_error};
 
 const DEFAULT_ADDRESS: &str = "127.0.0.1:8500";
+/// Maximum length of a list of addresses. A failover connects to all of them at once.
+const ADDRESSES_MAX: usize = 32;
 
 /// Explicit connection settings. [`Endpoint::resolve`] completes them from environment variables.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct EndpointOptions {
-    /// The agent's address: `host:port`, `http://...`, `https://...` or `unix://PATH`.
+    /// The agent's address: `host:port`, `http://...`, `https://...` or `unix://PATH`. It may also be a list of up to 32 such
+    /// addresses of one cluster, separated by commas.
     pub http_addr: Option<String>,
     /// The ACL token.
     pub token: Option<String>,
@@ -54,11 +57,10 @@ pub enum Address {
 }
 
 /// The address, credentials and default query parameters of an API client.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    pub(crate) address: Address,
-    /// Path prefix before `/v1`, without a trailing slash.
-    pub(crate) base_path: String,
+    /// At least one address, each with its path prefix before `/v1`.
+    pub(crate) addresses: Vec<(Address, String)>,
     pub(crate) token: Option<String>,
     /// HTTP Basic credentials for a proxy in front of the agent, as `name:password`.
     pub(crate) basic_auth: Option<String>,
@@ -92,6 +94,23 @@ impl TlsSettings {
         [&self.ca_file, &self.ca_path, &self.client_cert, &self.client_key]
             .iter()
             .any(|path| path.is_some())
+    }
+}
+
+// These two omit the credentials, because programs log the types that contain them.
+
+impl fmt::Debug for EndpointOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("EndpointOptions");
+        fields.field("http_addr", &self.http_addr).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Endpoint")
+            .field("addresses", &self.addresses)
+            .finish_non_exhaustive()
     }
 }
 
@@ -144,20 +163,14 @@ impl Endpoint {
         let tls_by_default = bool_var("HTTP_SSL").unwrap_or(false);
         let skip_verify = bool_var("HTTP_SSL_VERIFY") == Some(false);
         let address = options.http_addr.clone().or_else(|| text("HTTP_ADDR"));
-        let mut address = address.unwrap_or_else(|| DEFAULT_ADDRESS.to_owned());
-        // If `HTTP_SSL` is true, use TLS even for an `http://` address.
-        if let Some(rest) = address.strip_prefix("http://").filter(|_| tls_by_default) {
-            address = format!("https://{rest}");
-        }
-        let (address, base_path) = Address::parse(&address, tls_by_default)?;
+        let addresses = parse_list(address.as_deref().unwrap_or(DEFAULT_ADDRESS), tls_by_default)?;
         let token_file = path(&options.token_file, "HTTP_TOKEN_FILE");
         let token = match token_file {
             Some(file) => Some(read_token(&file)?),
             None => options.token.clone().or_else(|| text("HTTP_TOKEN")),
         };
         Ok(Self {
-            address,
-            base_path,
+            addresses,
             token: token.filter(|token| !token.is_empty()),
             basic_auth: text("HTTP_AUTH"),
             datacenter: options.datacenter.clone().filter(|name| !name.is_empty()),
@@ -178,6 +191,27 @@ impl Endpoint {
             warnings,
         })
     }
+}
+
+/// Parses addresses that are separated by commas. If `requires_tls`, even an `http://` address uses TLS.
+fn parse_list(text: &str, requires_tls: bool) -> Result<Vec<(Address, String)>, ClientError> {
+    // The path of a socket may contain a comma.
+    let is_one_socket = (text.strip_prefix("unix://")).is_some_and(|path| !path.contains(':'));
+    let items: Vec<_> = text
+        .split(|char| char == ',' && !is_one_socket)
+        .map(str::trim)
+        .collect();
+    if items.len() > ADDRESSES_MAX {
+        let count = items.len();
+        return Err(ClientError::Setup(format!(
+            "the list has {count} addresses, but at most {ADDRESSES_MAX} are allowed"
+        )));
+    }
+    let parse = |item: &str| match item.strip_prefix("http://").filter(|_| requires_tls) {
+        Some(rest) => Address::parse(&format!("https://{rest}"), true),
+        None => Address::parse(item, requires_tls),
+    };
+    items.into_iter().map(parse).collect()
 }
 
 /// Returns the namespace or partition name, or `None` if it is empty or `default` and need not be sent.
@@ -278,7 +312,7 @@ mod tests {
     fn default_address_matches_consul() {
         let endpoint = resolve(&EndpointOptions::default(), &[]).expect("endpoint should resolve");
 
-        assert_eq!(endpoint.address.to_string(), "http://127.0.0.1:8500");
+        assert_eq!(endpoint.addresses[0].0.to_string(), "http://127.0.0.1:8500");
     }
 
     #[test]
@@ -294,14 +328,13 @@ mod tests {
         };
 
         assert_eq!(
-            resolve(&flag, &env)
-                .expect("endpoint should resolve")
-                .address
+            resolve(&flag, &env).expect("endpoint should resolve").addresses[0]
+                .0
                 .to_string(),
             "http://c:3"
         );
         let endpoint = resolve(&EndpointOptions::default(), &env).expect("endpoint should resolve");
-        assert_eq!(endpoint.address.to_string(), "http://b:2");
+        assert_eq!(endpoint.addresses[0].0.to_string(), "http://b:2");
         assert_eq!(endpoint.token.as_deref(), Some("t"));
     }
 
@@ -319,15 +352,50 @@ mod tests {
             let env = [("CONSUL_HTTP_ADDR", text), ("CONSUL_HTTP_SSL", ssl)];
             let endpoint = resolve(&EndpointOptions::default(), &env).expect(text);
             assert_eq!(
-                (endpoint.address.to_string().as_str(), endpoint.base_path.as_str()),
+                (
+                    endpoint.addresses[0].0.to_string().as_str(),
+                    endpoint.addresses[0].1.as_str()
+                ),
                 (expected, base)
             );
         }
     }
 
     #[test]
+    fn list_is_split_at_commas_except_in_the_path_of_a_single_socket() {
+        let count = |text| {
+            resolve(&EndpointOptions::default(), &[("CONSUL_HTTP_ADDR", text)]).map(|it| it.addresses.len())
+        };
+
+        assert_eq!(count("a:1, https://b:2/base,unix:///c"), Ok(3));
+        assert_eq!(count("unix:///c,a:1"), Ok(2));
+        assert_eq!(count("unix:///run/a,b.sock"), Ok(1));
+    }
+
+    #[test]
+    fn debug_output_has_no_credentials() {
+        let options = EndpointOptions {
+            token: Some("secret".to_owned()),
+            ..EndpointOptions::default()
+        };
+        let endpoint =
+            resolve(&options, &[("CONSUL_HTTP_AUTH", "name:secret")]).expect("endpoint should resolve");
+
+        assert!(!format!("{options:?} {:?}", crate::Client::new(endpoint)).contains("secret"));
+    }
+
+    #[test]
     fn invalid_addresses_are_rejected() {
-        for text in ["ftp://a", "unix://", "host:port", "[::1", "a b:1"] {
+        for text in [
+            "ftp://a",
+            "unix://",
+            "host:port",
+            "[::1",
+            "a b:1",
+            "a:1,",
+            "a:1,,b:2",
+            &["a:1"; 33].join(","),
+        ] {
             let env = [("CONSUL_HTTP_ADDR", text)];
             assert!(resolve(&EndpointOptions::default(), &env).is_err(), "{text}");
         }
@@ -351,7 +419,7 @@ mod tests {
 
         let endpoint = resolve(&EndpointOptions::default(), &env).expect("endpoint should resolve");
 
-        assert_eq!(endpoint.address.to_string(), "http://127.0.0.1:8500");
+        assert_eq!(endpoint.addresses[0].0.to_string(), "http://127.0.0.1:8500");
         assert_eq!(endpoint.warnings.len(), 2);
         assert!(endpoint.warnings[0].starts_with("HTTP_SSL: ignoring invalid value \"junk\""));
     }

@@ -9,9 +9,9 @@ use hyper::http::uri::InvalidUri;
 use rustls::pki_types::InvalidDnsNameError;
 
 /// The error of an API request. Messages follow those of Consul's client, because scripts match on them.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub enum ClientError {
-    /// A flag, environment variable or file is invalid.
+    /// An option, environment variable or file is invalid, or the addresses belong to different clusters.
     #[error("{0}")]
     Setup(String),
     /// The server was unreachable or the connection failed.
@@ -23,7 +23,12 @@ pub enum ClientError {
         url: String,
         /// The cause of the failure.
         reason: String,
+        /// Whether the request may have reached the server.
+        was_sent: bool,
     },
+    /// None of several addresses can be used. Holds the reason for each. The request was not sent.
+    #[error("none of the addresses can be used: {}", .0.join("; "))]
+    NoAgent(Vec<String>),
     /// The server responded with an error status.
     #[error("Unexpected response code: {} ({body})", status.as_u16())]
     Status {
@@ -48,9 +53,19 @@ impl ClientError {
     /// Returns whether a retry may succeed: the server was unreachable or responded with a 5xx status.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Transport { .. } => true,
+            Self::Transport { .. } | Self::NoAgent(_) => true,
             Self::Status { status, .. } => status.is_server_error(),
             Self::Setup(_) | Self::InvalidResponse(_) => false,
+        }
+    }
+
+    /// Returns whether a write that failed with this error may have been applied. Read the key before you repeat such a write.
+    pub fn is_outcome_unknown(&self) -> bool {
+        match self {
+            Self::Transport { was_sent, .. } => *was_sent,
+            Self::Status { status, .. } => status.is_server_error(),
+            Self::InvalidResponse(_) => true,
+            Self::Setup(_) | Self::NoAgent(_) => false,
         }
     }
 

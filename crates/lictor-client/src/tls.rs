@@ -142,10 +142,9 @@ mod tests {
                 port,
                 tls: true,
             };
-            let (base_path, token, datacenter) = (String::new(), None, None);
+            let (token, datacenter) = (None, None);
             let endpoint = Endpoint {
-                address,
-                base_path,
+                addresses: vec![(address, String::new())],
                 token,
                 basic_auth: None,
                 datacenter,
@@ -155,7 +154,7 @@ mod tests {
                 tls: settings,
                 warnings: Vec::new(),
             };
-            let mut client = Client::new(endpoint).map_err(|error| error.to_string())?;
+            let client = Client::new(endpoint).map_err(|error| error.to_string())?;
             let response = client
                 .send(ApiRequest::put("kv/a", "b"))
                 .await

@@ -157,7 +157,7 @@ async fn anonymous_policies(store: &mut RemoteStore) -> Result<Option<Vec<Policy
 }
 
 /// Returns the JSON response to `request`, or `None` if the request is rejected or the endpoint is unknown.
-async fn get(store: &mut RemoteStore, request: ApiRequest<'_>) -> Result<Option<Value>, StepError> {
+async fn get(store: &mut RemoteStore, request: ApiRequest) -> Result<Option<Value>, StepError> {
     match store.send(request, RESPONSE_TIMEOUT).await? {
         Ok(response) => Ok(response.json().ok()),
         Err(ClientError::Status { status, .. }) if status.is_client_error() => Ok(None),

@@ -3,7 +3,7 @@
 use std::io;
 
 use hyper::StatusCode;
-use lictor_client::{ClientError, DecodeValueError, os_error};
+use lictor_client::{ClientError, os_error};
 
 /// The reason a mirror run failed. Each message is a complete line for the operator.
 #[derive(Debug, thiserror::Error)]
@@ -119,9 +119,6 @@ pub enum MirrorError {
     /// A request to the source or target cluster failed.
     #[error(transparent)]
     Step(#[from] StepError),
-    /// The value of the key in which a mirror saves its state is not valid Base64.
-    #[error(transparent)]
-    InvalidValue(#[from] DecodeValueError),
     /// A cutover request could not be encoded.
     #[error("Error! Failed to encode the cutover request: {0}")]
     Encode(serde_json::Error),
@@ -151,7 +148,9 @@ impl From<ClientError> for StepError {
                 status.is_client_error() && !is_retryable
             }
             // An undecodable response may be a proxy's error page, so treat it as transient.
-            ClientError::Transport { .. } | ClientError::InvalidResponse(_) => false,
+            ClientError::Transport { .. } | ClientError::NoAgent(_) | ClientError::InvalidResponse(_) => {
+                false
+            }
         };
         let text = error.to_string();
         if is_permanent {

@@ -14,10 +14,13 @@ use crate::remote_store::EntryStream;
 pub(crate) type LockStates = BTreeMap<String, (String, u64)>;
 
 pub(crate) fn record_lock(locks: &mut LockStates, entry: &KvEntry) {
-    if entry.session.is_empty() && entry.lock_index == 0 {
+    if entry.session.is_none() && entry.lock_index == 0 {
         locks.remove(&entry.key);
     } else {
-        locks.insert(entry.key.clone(), (entry.session.clone(), entry.lock_index));
+        locks.insert(
+            entry.key.clone(),
+            (entry.session.clone().unwrap_or_default(), entry.lock_index),
+        );
     }
 }
 
@@ -122,6 +125,5 @@ impl KeyDiff {
 }
 
 fn has_same_content(one: &KvEntry, other: &KvEntry) -> bool {
-    let value = |entry: &KvEntry| entry.value.clone().unwrap_or_default();
-    one.flags == other.flags && (one.value == other.value || value(one) == value(other))
+    one.flags == other.flags && one.value == other.value
 }

@@ -210,7 +210,7 @@ impl Mirror {
             }
             excluded_prefixes.extend(name.strip_prefix(prefix).map(str::to_owned));
         }
-        let (source, target) = (source.with_new_connection(), target.with_new_connection());
+        let (source, target) = (source.clone(), target.clone());
         let state = MirrorState {
             from: source.address().to_string(),
             from_prefix: from.to_owned(),
@@ -221,7 +221,7 @@ impl Mirror {
         };
         let resources = ResourceMirror::new(&options.include, &target, format!("{STATE_PREFIX}{to}?copied"));
         Ok(Self {
-            writer: TxnWriter::new(target.with_new_connection(), format!("{STATE_PREFIX}{to}"), state),
+            writer: TxnWriter::new(target.clone(), format!("{STATE_PREFIX}{to}"), state),
             source: RemoteStore::new(source, from, &excluded_prefixes),
             target: RemoteStore::new(target, to, &excluded_prefixes),
             bar: bar.clone(),
@@ -246,7 +246,7 @@ impl Mirror {
     async fn check_no_enclosing_mirror(&mut self) -> Result<(), MirrorError> {
         let (to, mut state_keys) = (
             self.target.full_key(""),
-            RemoteStore::new(self.target.client.with_new_connection(), STATE_PREFIX, &[]),
+            RemoteStore::new(self.target.client.clone(), STATE_PREFIX, &[]),
         );
         for (outer, rest) in to.char_indices().map(|(at, _)| to.split_at(at)) {
             let entry = match state_keys.entry(outer).await {
@@ -256,7 +256,7 @@ impl Mirror {
                 Ok(None) | Err(StepError::Permanent(_)) => continue,
                 Err(error) => return Err(error.into()),
             };
-            let other: MirrorState = serde_json::from_slice(&entry.bytes()?).unwrap_or_default();
+            let other: MirrorState = serde_json::from_slice(&entry.value).unwrap_or_default();
             let source_prefix = format!("{}{rest}", other.from_prefix);
             if !other.is_switched
                 && !other
@@ -338,10 +338,9 @@ impl Mirror {
         // addresses lead to the same cluster. Ignore read errors, because the source token may not cover that
         // key.
         let key = format!("{STATE_PREFIX}{}", self.target.full_key(""));
-        let mut source = RemoteStore::new(self.source.client.with_new_connection(), "", &[]);
+        let mut source = RemoteStore::new(self.source.client.clone(), "", &[]);
         if let Ok(Some(entry)) = source.entry(&key).await
-            && let Ok(value) = entry.bytes()
-            && String::from_utf8_lossy(&value).contains(&self.writer.state.run)
+            && String::from_utf8_lossy(&entry.value).contains(&self.writer.state.run)
         {
             self.writer.delete_state().await?;
             return Err(MirrorError::SameCluster);

@@ -146,7 +146,7 @@ impl ResourceMirror {
             with_sessions: include
                 .iter()
                 .any(|part| [MirrorDataKind::Sessions, MirrorDataKind::All].contains(part)),
-            target: target.with_new_connection(),
+            target: target.clone(),
             manifest_prefix,
             manifests: BTreeMap::new(),
             copied: None,
@@ -196,13 +196,12 @@ impl ResourceMirror {
         if self.copied.is_some() {
             return Ok(());
         }
-        let mut manifests = RemoteStore::new(self.target.with_new_connection(), "", &[])
+        let mut manifests = RemoteStore::new(self.target.clone(), "", &[])
             .stream_entries(&self.manifest_prefix)
             .await?;
         let mut copied = IdsByKind::new();
         while let Some(entry) = manifests.next().await? {
-            let manifest: IdsByKind =
-                serde_json::from_slice(&entry.bytes().unwrap_or_default()).unwrap_or_default();
+            let manifest: IdsByKind = serde_json::from_slice(&entry.value).unwrap_or_default();
             for (kind, ids) in &manifest {
                 copied.entry(*kind).or_default().extend(ids.iter().cloned());
             }
@@ -455,11 +454,7 @@ impl ResourceMirror {
 
     /// Sends a write to the target cluster. Returns `Some(reason)` if the target rejects only this object, so
     /// that the caller can skip it.
-    async fn write(
-        &mut self,
-        request: ApiRequest<'_>,
-        kind: ResourceKind,
-    ) -> Result<Option<String>, StepError> {
+    async fn write(&mut self, request: ApiRequest, kind: ResourceKind) -> Result<Option<String>, StepError> {
         let is_delete = request.method == hyper::Method::DELETE;
         match self.target.send(request).await {
             Ok(_) => Ok(None),

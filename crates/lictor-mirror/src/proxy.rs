@@ -11,12 +11,11 @@
 //! blocking query that is still waiting on the source at cutover is reissued to the target.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::request::Parts;
-use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt as _, Either, Full, Limited};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderName};
@@ -38,8 +37,6 @@ const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum request body size. By default only snapshot restores are larger, and they should not go through
 /// the proxy.
 const BODY_MAX_BYTES: usize = 4 << 20;
-/// Maximum number of idle connections kept per upstream.
-const IDLE_CONNS_MAX: usize = 64;
 /// Delay before retrying after `accept` fails.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -53,12 +50,12 @@ const HOP_BY_HOP_HEADERS: [HeaderName; 6] = [
     header::EXPECT,
 ];
 
-type ProxyResponse = Response<Either<BoxBody<Bytes, hyper::Error>, Full<Bytes>>>;
+type ProxyResponse = Response<Either<Incoming, Full<Bytes>>>;
 
 #[derive(Debug)]
 pub(crate) struct Proxy {
-    source: Arc<ConnPool>,
-    target: Arc<ConnPool>,
+    source: Client,
+    target: Client,
     /// Whether requests go to the target cluster instead of the source. Each proxied write holds the read
     /// lock until its response arrives, so the cutover, which takes the write lock, waits for in-flight
     /// writes.
@@ -73,51 +70,15 @@ pub(crate) struct Proxy {
 #[derive(Debug)]
 pub(crate) struct PauseGuard(OwnedRwLockWriteGuard<bool>);
 
-/// A pool of connections to the source or target cluster. All proxied clients share the pool, because servers
-/// limit the number of connections per client address.
-#[derive(Debug)]
-struct ConnPool {
-    upstream: Client,
-    idle: Mutex<Vec<Client>>,
-}
-
-/// A connection that returns to its pool when dropped.
-struct PooledConn(Arc<ConnPool>, Option<Client>);
-
-impl ConnPool {
-    fn new(upstream: &Client) -> Arc<Self> {
-        Arc::new(Self {
-            upstream: upstream.with_new_connection(),
-            idle: Mutex::default(),
-        })
-    }
-
-    async fn forward(self: &Arc<Self>, head: &Parts, body: &Bytes) -> ProxyResponse {
-        let idle = self.idle.lock().ok().and_then(|mut idle| idle.pop());
-        let mut client = idle.unwrap_or_else(|| self.upstream.with_new_connection());
-        let mut response = match client.forward(build_request(head, body)).await {
-            Ok(response) => response,
-            Err(error) => return error_response(StatusCode::BAD_GATEWAY, &error.to_string()),
-        };
-        strip_hop_by_hop_headers(response.headers_mut());
-        let conn = PooledConn(Arc::clone(self), Some(client));
-        let hold_conn = move |frame| {
-            // Capture the connection, so that it returns to the pool only when the response body is dropped.
-            let _ = &conn;
-            frame
-        };
-        response.map(|body| Either::Left(body.map_frame(hold_conn).boxed()))
-    }
-}
-
-impl Drop for PooledConn {
-    fn drop(&mut self) {
-        if let Ok(mut idle) = self.0.idle.lock()
-            && idle.len() < IDLE_CONNS_MAX
-        {
-            idle.extend(self.1.take());
-        }
-    }
+/// Forwards a request over the pooled connections of `upstream`. All proxied clients share them, because servers limit the number
+/// of connections per client address.
+async fn forward(upstream: &Client, head: &Parts, body: &Bytes) -> ProxyResponse {
+    let mut response = match upstream.forward(build_request(head, body)).await {
+        Ok(response) => response,
+        Err(error) => return error_response(StatusCode::BAD_GATEWAY, &error.to_string()),
+    };
+    strip_hop_by_hop_headers(response.headers_mut());
+    response.map(Either::Left)
 }
 
 impl Proxy {
@@ -128,8 +89,8 @@ impl Proxy {
         is_cut_over: bool,
     ) -> Arc<Self> {
         Arc::new(Self {
-            source: ConnPool::new(source),
-            target: ConnPool::new(target),
+            source: source.clone(),
+            target: target.clone(),
             is_cut_over: Arc::new(RwLock::new(is_cut_over)),
             cutover: watch::Sender::new(()),
             write_tracker: Arc::clone(write_tracker),
@@ -169,7 +130,7 @@ impl Proxy {
         // if the client disconnects.
         let writing = tokio::spawn(async move {
             let is_cut_over = self.is_cut_over.read().await;
-            let response = self.active_pool(*is_cut_over).forward(&head, &body).await;
+            let response = forward(self.upstream(*is_cut_over), &head, &body).await;
             if !*is_cut_over {
                 self.write_tracker.record_request(&head, &body);
             }
@@ -180,7 +141,7 @@ impl Proxy {
             .unwrap_or_else(|error| error_response(StatusCode::BAD_GATEWAY, &error.to_string()))
     }
 
-    fn active_pool(&self, is_cut_over: bool) -> &Arc<ConnPool> {
+    fn upstream(&self, is_cut_over: bool) -> &Client {
         if is_cut_over { &self.target } else { &self.source }
     }
 
@@ -189,7 +150,7 @@ impl Proxy {
             let mut cutover = self.cutover.subscribe();
             let is_cut_over = *self.is_cut_over.read().await;
             tokio::select! {
-                response = self.active_pool(is_cut_over).forward(head, body) => return response,
+                response = forward(self.upstream(is_cut_over), head, body) => return response,
                 _ = cutover.changed() => {}
             }
         }

@@ -30,7 +30,7 @@ pub(crate) struct KeyListing {
 }
 
 /// Read access to the mirrored keys of the source or target cluster. Key names are relative to `prefix`.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct RemoteStore {
     pub(crate) client: Client,
     prefix: String,
@@ -50,11 +50,6 @@ impl RemoteStore {
     /// Converts a relative name to the full key in this cluster.
     pub(crate) fn full_key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
-    }
-
-    /// Returns a copy that uses its own connection.
-    pub(crate) fn with_new_connection(&self) -> Self {
-        Self::new(self.client.with_new_connection(), &self.prefix, &self.excluded)
     }
 
     /// Converts a full key to a relative name. Returns `None` if the key is not mirrored.
@@ -79,7 +74,7 @@ impl RemoteStore {
     /// Sends a KV read and returns the response with its index. Fails if ACLs filtered the result.
     async fn read_kv(
         &mut self,
-        request: ApiRequest<'_>,
+        request: ApiRequest,
         limit: Duration,
     ) -> Result<(ApiResponse, u64), StepError> {
         let response = self.send(request, limit).await??;
@@ -91,7 +86,7 @@ impl RemoteStore {
     /// stale or empty data.
     pub(crate) async fn send(
         &mut self,
-        request: ApiRequest<'_>,
+        request: ApiRequest,
         limit: Duration,
     ) -> Result<Result<ApiResponse, ClientError>, StepError> {
         let response = timeout(limit, self.client.send(request.with("consistent", ""))).await;
@@ -260,7 +255,7 @@ impl RemoteStore {
     pub(crate) async fn stream_entries(&mut self, subtree: &str) -> Result<EntryStream, StepError> {
         let path = format!("kv/{}", self.full_key(subtree));
         let request = ApiRequest::get(&path).with("recurse", "").with("consistent", "");
-        let mut client = self.client.with_new_connection();
+        let client = self.client.clone();
         let stream = match timeout(RESPONSE_TIMEOUT, client.stream(request)).await {
             Ok(Ok(stream)) => Some(stream),
             Ok(Err(ClientError::Status {

@@ -6,11 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 use lictor_client::KvEntry;
-use lictor_client::{ApiRequest, ApiResponse, Client, ClientError};
+use lictor_client::{ApiRequest, ApiResponse, Client, ClientError, TxnFailure, TxnOp};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -59,23 +57,6 @@ pub(crate) struct MirrorState {
     pub(crate) turn: u64,
 }
 
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct KvTxnOp<'a> {
-    verb: &'a str,
-    key: &'a str,
-    value: &'a str,
-    flags: u64,
-    index: u64,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct TxnError {
-    op_index: usize,
-    what: String,
-}
-
 #[derive(Debug)]
 pub(crate) struct TxnWriter {
     client: Client,
@@ -87,8 +68,7 @@ pub(crate) struct TxnWriter {
     /// JSON-encoded operations of the pending batch, each preceded by a comma.
     batch: Vec<u8>,
     count: usize,
-    in_flight: JoinSet<Result<Client, StepError>>,
-    idle: Vec<Client>,
+    in_flight: JoinSet<Result<(), StepError>>,
 }
 
 impl TxnWriter {
@@ -101,22 +81,20 @@ impl TxnWriter {
             batch: Vec::new(),
             count: 0,
             in_flight: JoinSet::new(),
-            idle: Vec::new(),
         }
     }
 
     /// Reads the mirror's saved state from the target cluster and remembers the key's `ModifyIndex`. Returns
     /// `None` if no state is saved.
     pub(crate) async fn load_state(&mut self) -> Result<Option<MirrorState>, StepError> {
-        let entry = RemoteStore::new(self.client.with_new_connection(), "", &[])
+        let entry = RemoteStore::new(self.client.clone(), "", &[])
             .entry(&self.state_key)
             .await?;
         self.modify_index = entry.as_ref().map_or(0, |entry| entry.modify_index);
         let Some(entry) = entry else {
             return Ok(None);
         };
-        let state = entry.bytes().ok();
-        let state = state.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let state = entry.json().ok();
         state.map(Some).ok_or_else(|| {
             let text = format!(
                 "Key {} on the target does not contain valid mirror state; delete it and restart the mirror",
@@ -149,17 +127,11 @@ impl TxnWriter {
     pub(crate) async fn save_state(&mut self) -> Result<(), StepError> {
         let value =
             serde_json::to_vec(&self.state).map_err(|error| StepError::Permanent(error.to_string()))?;
-        let op = KvTxnOp {
-            verb: "cas",
-            key: &self.state_key,
-            value: &STANDARD.encode(value),
-            index: self.modify_index,
-            ..KvTxnOp::default()
-        };
+        let op = TxnOp::check_and_set(&self.state_key, self.modify_index, value);
         let mut body = b"[".to_vec();
         encode_op(&mut body, &op)?;
         body.push(b']');
-        let result: serde_json::Value = send_txn(&mut self.client, body).await?.json()?;
+        let result: serde_json::Value = send_txn(&self.client, body).await?.json()?;
         let index = result["Results"][0]["KV"]["ModifyIndex"].as_u64();
         self.modify_index = index.ok_or_else(|| {
             StepError::Transient(format!(
@@ -179,45 +151,36 @@ impl TxnWriter {
 
     pub(crate) async fn set(&mut self, target: &RemoteStore, entry: &KvEntry) -> Result<(), StepError> {
         let key = target.full_key(&entry.key);
-        let value = entry.value.as_deref().unwrap_or_default();
-        if value.len() > BATCH_BYTES && is_url_safe(&key) {
+        // A transaction encodes the value in Base64.
+        let value_bytes = entry.value.len().div_ceil(3) * 4;
+        if value_bytes > BATCH_BYTES && is_url_safe(&key) {
             return self.set_large_value(&key, entry).await;
         }
-        let op = KvTxnOp {
-            verb: "set",
-            key: &key,
-            value,
-            flags: entry.flags,
-            index: 0,
-        };
-        self.add(&op).await
+        self.add(
+            &TxnOp::put(&key, &entry.value).with_flags(entry.flags),
+            key.len() + value_bytes,
+        )
+        .await
     }
 
     pub(crate) async fn delete(&mut self, target: &RemoteStore, name: &str) -> Result<(), StepError> {
-        let op = KvTxnOp {
-            verb: "delete",
-            key: &target.full_key(name),
-            ..KvTxnOp::default()
-        };
-        self.add(&op).await
+        let key = target.full_key(name);
+        self.add(&TxnOp::delete(&key), key.len()).await
     }
 
     /// Writes a value that is too large for a transaction with a plain `PUT`. The check that this mirror
     /// still owns the target prefix is sent first as a separate request, so the two are not atomic.
     async fn set_large_value(&mut self, key: &str, entry: &KvEntry) -> Result<(), StepError> {
-        let value = entry
-            .bytes()
-            .map_err(|error| StepError::Permanent(error.to_string()))?;
         let check = self.fenced_txn_body(b"")?;
-        send_txn(&mut self.client, check).await?;
+        send_txn(&self.client, check).await?;
         let path = format!("kv/{key}");
-        let request = ApiRequest::put(&path, value).with("flags", entry.flags.to_string());
+        let request = ApiRequest::put(&path, entry.value.clone()).with("flags", entry.flags.to_string());
         self.client.send(request).await?;
         Ok(())
     }
 
-    async fn add(&mut self, op: &KvTxnOp<'_>) -> Result<(), StepError> {
-        if self.batch.len() + op.key.len() + op.value.len() > BATCH_BYTES {
+    async fn add(&mut self, op: &TxnOp, len_bytes: usize) -> Result<(), StepError> {
+        if self.batch.len() + len_bytes > BATCH_BYTES {
             self.flush().await?;
         }
         self.batch.push(b',');
@@ -232,12 +195,7 @@ impl TxnWriter {
     /// Builds a transaction body: a `check-index` on the mirror's saved state, followed by `ops`, in which
     /// each operation is preceded by a comma.
     fn fenced_txn_body(&self, ops: &[u8]) -> Result<Vec<u8>, StepError> {
-        let check = KvTxnOp {
-            verb: "check-index",
-            key: &self.state_key,
-            index: self.modify_index,
-            ..KvTxnOp::default()
-        };
+        let check = TxnOp::check_index(&self.state_key, self.modify_index);
         let mut body = b"[".to_vec();
         encode_op(&mut body, &check)?;
         body.extend_from_slice(ops);
@@ -255,19 +213,15 @@ impl TxnWriter {
         if self.in_flight.len() == INFLIGHT_TXNS_MAX {
             self.wait_for_one().await?;
         }
-        let mut client = self
-            .idle
-            .pop()
-            .unwrap_or_else(|| self.client.with_new_connection());
+        let client = self.client.clone();
         self.in_flight
-            .spawn(async move { send_txn(&mut client, body).await.map(|_| client) });
+            .spawn(async move { send_txn(&client, body).await.map(drop) });
         Ok(())
     }
 
     async fn wait_for_one(&mut self) -> Result<(), StepError> {
         if let Some(result) = self.in_flight.join_next().await {
-            let client = result.map_err(|error| StepError::Transient(error.to_string()))??;
-            self.idle.push(client);
+            result.map_err(|error| StepError::Transient(error.to_string()))??;
         }
         Ok(())
     }
@@ -289,16 +243,13 @@ fn takeover_error() -> StepError {
     )
 }
 
-fn encode_op(body: &mut Vec<u8>, op: &KvTxnOp<'_>) -> Result<(), StepError> {
-    body.extend_from_slice(b"{\"KV\":");
-    serde_json::to_writer(&mut *body, op).map_err(|error| StepError::Permanent(error.to_string()))?;
-    body.push(b'}');
-    Ok(())
+fn encode_op(body: &mut Vec<u8>, op: &TxnOp) -> Result<(), StepError> {
+    serde_json::to_writer(body, op).map_err(|error| StepError::Permanent(error.to_string()))
 }
 
 /// Sends a transaction to the target cluster. Its first operation must check or update the mirror's saved
 /// state, because a failure of that operation is reported as a takeover by another mirror.
-async fn send_txn(client: &mut Client, body: Vec<u8>) -> Result<ApiResponse, StepError> {
+async fn send_txn(client: &Client, body: Vec<u8>) -> Result<ApiResponse, StepError> {
     let sent = timeout(RESPONSE_TIMEOUT, client.send(ApiRequest::put("txn", body))).await;
     match sent.map_err(|_| StepError::Transient("Transaction on the target timed out".to_owned()))? {
         // Require `Results` in the body, to detect a 200 response that came from an intermediate proxy
@@ -317,17 +268,17 @@ async fn send_txn(client: &mut Client, body: Vec<u8>) -> Result<ApiResponse, Ste
             status: StatusCode::CONFLICT,
             body,
         }) => {
-            let errors: Option<Vec<TxnError>> =
+            let errors: Option<Vec<TxnFailure>> =
                 serde_json::from_str(&body)
                     .ok()
                     .and_then(|response: serde_json::Value| {
                         serde_json::from_value(response["Errors"].clone()).ok()
                     });
             match errors.unwrap_or_default().first() {
-                Some(txn_error) if txn_error.op_index == 0 => Err(takeover_error()),
+                Some(txn_error) if txn_error.position == 0 => Err(takeover_error()),
                 Some(txn_error) => Err(StepError::Permanent(format!(
                     "The target rejected a key: {}",
-                    txn_error.what
+                    txn_error.reason
                 ))),
                 None => Err(StepError::Permanent(format!(
                     "The target rejected a transaction: {body}"

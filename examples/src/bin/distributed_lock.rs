@@ -4,71 +4,42 @@
 #![expect(clippy::print_stdout, reason = "examples print their progress to stdout")]
 
 use anyhow::{Result, ensure};
-use lictor_examples::{Client, run_example, unique_prefix};
+use futures_util::future::try_join_all;
+use lictor_client::{Client, Lock, TxnOp};
+use lictor_examples::{run_example, unique_prefix};
 
 const WORKERS: u64 = 4;
 const ROUNDS: u64 = 5;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    run_example(run).await
+    run_example(std::env::args().nth(1), run).await
 }
 
 pub(crate) async fn run(client: Client) -> Result<()> {
     let prefix = unique_prefix("lock");
-    client.write(&format!("{prefix}/counter"), "", "0").await?;
-    let workers = (0..WORKERS).map(|number| {
-        let (client, prefix) = (client.clone(), prefix.clone());
-        tokio::spawn(async move { worker(&client, &prefix, number).await })
-    });
-    for worker in workers.collect::<Vec<_>>() {
-        worker.await??;
-    }
+    let (lock, counter) = (
+        Lock::new(&client, &format!("{prefix}lock")),
+        format!("{prefix}counter"),
+    );
+    try_join_all((0..WORKERS).map(|_| worker(&client, &lock, &counter))).await?;
 
-    let total = counter(&client, &prefix).await?;
-    client.delete_tree(&prefix).await?;
+    let total: u64 = client.get_json(&counter).await?.unwrap_or(0);
+    client.delete_prefix(&prefix).await?;
     println!("{WORKERS} workers incremented the counter {ROUNDS} times each; total: {total}");
     ensure!(total == WORKERS * ROUNDS, "a counter increment was lost");
     Ok(())
 }
 
-async fn worker(client: &Client, prefix: &str, number: u64) -> Result<()> {
-    let session = client.create_session(&format!("worker-{number}")).await?;
+async fn worker(client: &Client, lock: &Lock, counter: &str) -> Result<()> {
     for _ in 0..ROUNDS {
-        lock(client, prefix, &session).await?;
-        let total = counter(client, prefix).await?;
-        client
-            .write(&format!("{prefix}/counter"), "", (total + 1).to_string())
-            .await?;
-        ensure!(
-            client
-                .write(&format!("{prefix}/lock"), &format!("release={session}"), "")
-                .await?,
-            "failed to release the lock: the session no longer holds it"
-        );
-    }
-    client.destroy_session(&session).await
-}
-
-/// Blocks until `session` holds the lock.
-async fn lock(client: &Client, prefix: &str, session: &str) -> Result<()> {
-    let key = format!("{prefix}/lock");
-    while !client.write(&key, &format!("acquire={session}"), "").await? {
-        let result = client.read(&key, "").await?;
-        if result.entries.iter().any(|entry| entry.session.is_some()) {
-            client
-                .read(&key, &format!("index={}&wait=2s", result.index))
-                .await?;
-        }
-        client.renew_session(session).await?;
+        let guard = lock.acquire().await?;
+        let total: u64 = client.get_json(counter).await?.unwrap_or(0);
+        // The worker may have been paused since its read, for so long that the lock has passed on. The check rejects the
+        // write then.
+        let write = [guard.check(), TxnOp::put(counter, (total + 1).to_string())];
+        ensure!(client.txn(&write).await?.is_committed(), "the lock was lost");
+        guard.release().await?;
     }
     Ok(())
-}
-
-async fn counter(client: &Client, prefix: &str) -> Result<u64> {
-    let result = client.read(&format!("{prefix}/counter"), "consistent").await?;
-    Ok(result
-        .entries
-        .first()
-        .map_or(Ok(0), |entry| entry.value.parse())?)
 }

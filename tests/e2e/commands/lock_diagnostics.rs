@@ -146,8 +146,8 @@ fn lock_says_why_it_lost_its_lock() -> Result<()> {
     );
     for (prefix, reports_failure, script, expected) in [
         ("a", false, killed, "was destroyed by 127.0.0.1"),
-        ("b", true, killed, "its key was released or deleted"),
-        ("c", true, obedient, "its key was released or deleted"),
+        ("b", true, killed, "its key was deleted"),
+        ("c", true, obedient, "its key was deleted"),
     ] {
         let flag = format!("-child-exit-code={reports_failure}");
         let command = cli.start(&["lock", &flag, prefix, script])?;

@@ -12,7 +12,8 @@ pub(super) const CONNECTION_HEADING: &str = "Connection";
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
 #[command(next_help_heading = CONNECTION_HEADING)]
 pub(crate) struct ClientArgs {
-    /// HTTP address of the agent: host:port, http://..., https://... or `unix://PATH`.
+    /// HTTP address of the agent: host:port, http://..., https://... or `unix://PATH`. With a comma-separated list of
+    /// the addresses of one cluster, requests fail over between them.
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) http_addr: Option<String>,
     /// ACL token to use for requests.

@@ -86,7 +86,7 @@ async fn set_agent_token(args: &AgentTokenArgs, ui: &mut Ui<'_>) -> CommandResul
     };
     let body = serde_json::json!({ "Token": read_text_arg(&args.secret, ui)?.trim() });
     let response = ui
-        .local_client(&args.client)
+        .single_client(&args.client)
         .await?
         .send(ApiRequest::put(&path, body.to_string()))
         .await;
@@ -148,24 +148,20 @@ impl AclObjectKind {
     }
 
     async fn read(&self, args: &ReadArgs, ui: &mut Ui<'_>) -> CommandResult {
-        let row = self
-            .find(&args.target, &mut ui.client(&args.output.client)?)
-            .await?;
+        let row = self.find(&args.target, &ui.client(&args.output.client)?).await?;
         output::print_object(self, &row.into(), &args.output, ui)
     }
 
     async fn delete(&self, args: &DeleteArgs, ui: &mut Ui<'_>) -> CommandResult {
-        let mut client = ui.client(&args.client)?;
+        let client = ui.client(&args.client)?;
         let id = match args.target.id.as_str() {
-            "" => self
-                .id_of(&self.find(&args.target, &mut client).await?)
-                .to_owned(),
-            id => self.resolve_id(id, &mut client).await?,
+            "" => self.id_of(&self.find(&args.target, &client).await?).to_owned(),
+            id => self.resolve_id(id, &client).await?,
         };
-        self.delete_id(&id, &mut client, ui).await
+        self.delete_id(&id, &client, ui).await
     }
 
-    async fn delete_id(&self, id: &str, client: &mut Client, ui: &mut Ui<'_>) -> CommandResult {
+    async fn delete_id(&self, id: &str, client: &Client, ui: &mut Ui<'_>) -> CommandResult {
         let Self { name, .. } = self;
         let deleted = client.send(ApiRequest::delete(&format!("acl/{name}/{id}"))).await;
         deleted.map_err(|error| {
@@ -179,7 +175,7 @@ impl AclObjectKind {
     async fn find(
         &self,
         selector: &IdOrNameArgs,
-        client: &mut Client,
+        client: &Client,
     ) -> Result<Map<String, Value>, CommandError> {
         match (selector.id.as_str(), selector.name.as_str()) {
             ("", "") => Err(CommandError(
@@ -199,7 +195,7 @@ impl AclObjectKind {
         &self,
         key_field: &str,
         key: &str,
-        client: &mut Client,
+        client: &Client,
     ) -> Result<Map<String, Value>, CommandError> {
         let name_segment = if key_field == "name" && self.id_field != "Name" {
             "name/"
@@ -224,7 +220,7 @@ impl AclObjectKind {
 
     /// Resolves an ID prefix to the full ID. Fails unless exactly one object matches. As in Consul, the name of a
     /// built-in object also stands for its ID.
-    async fn resolve_id(&self, prefix: &str, client: &mut Client) -> Result<String, CommandError> {
+    async fn resolve_id(&self, prefix: &str, client: &Client) -> Result<String, CommandError> {
         let builtin = match (self.name, prefix) {
             ("policy", "global-management") => Some(builtin_acl::MANAGEMENT_POLICY_ID),
             ("policy", "builtin/global-read-only") => Some(builtin_acl::READ_ONLY_POLICY_ID),
@@ -259,7 +255,7 @@ impl AclObjectKind {
     }
 
     /// Creates an object and returns it as stored by the server.
-    async fn create(&self, row: Map<String, Value>, client: &mut Client) -> Result<Value, CommandError> {
+    async fn create(&self, row: Map<String, Value>, client: &Client) -> Result<Value, CommandError> {
         let response = client
             .send(ApiRequest::put(
                 &format!("acl/{}", self.name),
@@ -271,7 +267,7 @@ impl AclObjectKind {
     }
 
     /// Replaces the object that has the same ID and returns it as stored by the server.
-    async fn update(&self, row: Map<String, Value>, client: &mut Client) -> Result<Value, CommandError> {
+    async fn update(&self, row: Map<String, Value>, client: &Client) -> Result<Value, CommandError> {
         let id = self.id_of(&row).to_owned();
         let path = format!("acl/{}/{id}", self.name);
         let response = client

@@ -35,11 +35,11 @@ pub(crate) async fn info(args: &InfoArgs, ui: &mut Ui<'_>) -> CommandResult {
 }
 
 pub(crate) async fn reload(args: &ReloadArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.local_client(&args.client).await?;
+    let client = ui.single_client(&args.client).await?;
     let reloaded = client.send(ApiRequest::put("agent/reload", "")).await;
     let response = reloaded.map_err(|error| CommandError(format!("Error reloading: {error}")))?;
     ui.line("Configuration reload triggered")?;
-    if let Some(keys) = response.needs_restart {
+    if let Some(keys) = response.header("X-Lictor-Needs-Restart") {
         ui.warn(format_args!(
             "Warning: these changed keys were not applied, and need a restart of the agent: {keys}"
         ))?;

@@ -55,7 +55,7 @@ pub(crate) async fn run(command: CatalogCommand, ui: &mut Ui<'_>) -> CommandResu
 
 async fn datacenters(args: &DatacentersArgs, ui: &mut Ui<'_>) -> CommandResult {
     reject_arguments(&args.rest)?;
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let found: Result<Vec<String>, _> = client.fetch(ApiRequest::get("catalog/datacenters")).await;
     let names = found.map_err(|error| CommandError(format!("Error listing datacenters: {error}")))?;
     let named = args.client.datacenter.as_ref().filter(|name| !name.is_empty());
@@ -118,7 +118,7 @@ async fn nodes(args: &NodesArgs, ui: &mut Ui<'_>) -> CommandResult {
 
 async fn services(args: &ServicesArgs, ui: &mut Ui<'_>) -> CommandResult {
     reject_arguments(&args.rest)?;
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let mut found: BTreeMap<String, Vec<String>> = if let Some(node) = &args.node {
         let path = format!("catalog/node/{node}");
         let request = with_meta(ApiRequest::get(&path), &args.node_meta);
@@ -163,7 +163,7 @@ async fn services(args: &ServicesArgs, ui: &mut Ui<'_>) -> CommandResult {
     Ok(())
 }
 
-fn with_meta<'a>(mut request: ApiRequest<'a>, meta: &[(String, String)]) -> ApiRequest<'a> {
+fn with_meta(mut request: ApiRequest, meta: &[(String, String)]) -> ApiRequest {
     for (name, value) in meta {
         request = request.with("node-meta", format!("{name}:{value}"));
     }

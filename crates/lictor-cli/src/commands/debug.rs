@@ -56,7 +56,7 @@ struct AgentSelfConfig {
 
 pub(crate) async fn run(args: DebugArgs, ui: &mut Ui<'_>) -> CommandResult {
     let targets = validate_args(&args).map_err(|reason| CommandError(format!("==> {reason}")))?;
-    let mut client = ui.local_client(&args.client).await?;
+    let client = ui.single_client(&args.client).await?;
     let agent_info: AgentSelf = client
         .fetch(ApiRequest::get("agent/self"))
         .await
@@ -76,7 +76,7 @@ pub(crate) async fn run(args: DebugArgs, ui: &mut Ui<'_>) -> CommandResult {
         bundle.output_path().display(),
         targets.join(", ")
     ))?;
-    capture_static(&mut client, &targets, &mut bundle, ui).await?;
+    capture_static(&client, &targets, &mut bundle, ui).await?;
     let has_dynamic_targets = targets.contains(&"metrics") || targets.contains(&"logs");
     if has_dynamic_targets {
         let capture = DynamicCapture {
@@ -85,7 +85,7 @@ pub(crate) async fn run(args: DebugArgs, ui: &mut Ui<'_>) -> CommandResult {
             interval: args.interval,
             duration: args.duration,
         };
-        capture.run(&mut client, &mut bundle, &mut signals, ui).await?;
+        capture.run(&client, &mut bundle, &mut signals, ui).await?;
     }
     let index = json!({
         "Version": 1,
@@ -157,7 +157,7 @@ fn pretty(value: &Value) -> Vec<u8> {
 }
 
 async fn capture_static(
-    client: &mut Client,
+    client: &Client,
     targets: &[&str],
     bundle: &mut Bundle,
     ui: &mut Ui<'_>,
@@ -201,7 +201,7 @@ impl DynamicCapture {
     /// Captures until the duration elapses or the process receives a shutdown signal.
     async fn run(
         &self,
-        client: &mut Client,
+        client: &Client,
         bundle: &mut Bundle,
         signals: &mut ShutdownSignals,
         ui: &mut Ui<'_>,
@@ -214,7 +214,7 @@ impl DynamicCapture {
         let mut log = None;
         if self.logs {
             let request = ApiRequest::get("agent/monitor").with("loglevel", "TRACE");
-            match client.with_new_connection().stream(request).await {
+            match client.clone().stream(request).await {
                 Ok(stream) => log = Some(stream),
                 Err(error) => report_capture_failure("logs", &error, bundle, ui)?,
             }
@@ -253,7 +253,7 @@ impl DynamicCapture {
 }
 
 async fn capture_metrics(
-    client: &mut Client,
+    client: &Client,
     bundle: &mut Bundle,
     sample: u64,
     ui: &mut Ui<'_>,
@@ -276,7 +276,7 @@ async fn capture_metrics(
 
 /// Captures the metrics in Prometheus text format, which has more histogram detail than the JSON format.
 async fn capture_prometheus_metrics(
-    client: &mut Client,
+    client: &Client,
     bundle: &mut Bundle,
     sample: u64,
     ui: &mut Ui<'_>,

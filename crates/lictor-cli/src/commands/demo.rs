@@ -24,7 +24,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(args: &DemoArgs, ui: &mut Ui<'_>) -> CommandResult {
     let duration = args.duration.filter(|duration| !duration.is_zero());
-    let client = ui.local_client(&args.client).await?;
+    let client = ui.single_client(&args.client).await?;
     let mut signals = ShutdownSignals::new()?;
     let address = client.address().clone();
     let mut shop = Shop::new(client);

@@ -101,8 +101,8 @@ pub(crate) async fn run(args: DoctorArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     let Findings(mut findings) = if args.paths.is_empty() {
-        let mut client = ui.client(&args.client)?;
-        let remote = other_datacenter(&mut client, &args.client).await?;
+        let client = ui.client(&args.client)?;
+        let remote = other_datacenter(&client, &args.client).await?;
         cluster_checks::run_checks(client, remote, now).await?
     } else {
         config_file_checks::run_checks(args.paths, ui.definitions, now)

@@ -68,7 +68,7 @@ impl OutageReader {
 
     fn fall_back(&mut self, ui: &mut Ui<'_>) -> CommandResult {
         self.has_leader = false;
-        self.client.allow_stale();
+        self.client.set_stale(true);
         Ok(ui.warn(
             "Warning: The cluster has no leader, so this is the last state that one server knows. `lictor members` \
              shows which servers are down.",
@@ -90,13 +90,13 @@ impl From<&ApiResponse> for AclHeaders {
         Self {
             is_filtered: response.is_filtered,
             is_default_deny: response.is_default_allow == Some(false),
-            is_outage: response.no_leader_advice.is_some(),
+            is_outage: response.header(super::NO_LEADER_HEADER).is_some(),
         }
     }
 }
 
 /// Warns if ACLs hid a part of a list, or may have. The server does not tell a client without a token.
-pub(super) async fn warn_about_acls(client: &mut Client, list: AclHeaders, ui: &mut Ui<'_>) -> CommandResult {
+pub(super) async fn warn_about_acls(client: &Client, list: AclHeaders, ui: &mut Ui<'_>) -> CommandResult {
     if list.is_filtered {
         ui.warn("Warning: ACLs hid some results, because the token may not read them.")?;
     } else if !client.has_token() && (list.is_default_deny || !list.is_outage && is_anonymous(client).await) {
@@ -109,7 +109,7 @@ pub(super) async fn warn_about_acls(client: &mut Client, list: AclHeaders, ui: &
 }
 
 /// Returns whether ACLs are enabled and the client's requests have no valid token. Needs no leader.
-pub(super) async fn is_anonymous(client: &mut Client) -> bool {
+pub(super) async fn is_anonymous(client: &Client) -> bool {
     let request = ApiRequest::get("acl/token/self").with("stale", "");
     match client.fetch::<Value>(request).await {
         Ok(token) => token["AccessorID"] == ANONYMOUS_ACCESSOR_ID,

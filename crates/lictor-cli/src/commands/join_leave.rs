@@ -11,7 +11,7 @@ pub(crate) async fn join(args: &JoinArgs, ui: &mut Ui<'_>) -> CommandResult {
             "At least one address to join must be specified.".to_owned(),
         ));
     }
-    let mut client = ui.local_client(&args.client).await?;
+    let client = ui.single_client(&args.client).await?;
     let mut joined = 0;
     for address in &args.addresses {
         let path = format!("agent/join/{address}");
@@ -39,7 +39,7 @@ pub(crate) async fn leave(args: &LeaveArgs, ui: &mut Ui<'_>) -> CommandResult {
             args.rest.join(" ")
         )));
     }
-    let mut client = ui.local_client(&args.client).await?;
+    let client = ui.single_client(&args.client).await?;
     let result = client.send(ApiRequest::put("agent/leave", "")).await;
     result.map_err(|error| CommandError(format!("Error leaving: {error}")))?;
     ui.line("Graceful leave complete")?;

@@ -5,91 +5,52 @@
 //!    └─ background tasks renew the session and monitor the lock; if either is lost, the child is terminated
 //! ```
 //!
-//! The key layout matches Consul's client library, so Lictor and Consul clients exclude each other on the
-//! same lock.
+//! The lock itself is that of `lictor-client`.
 //!
 //! No catchable signal ends or suspends this process while it has a session, and a failure to print never keeps it
 //! from releasing the lock. The terminal may be closed.
 
-mod contender;
-mod monitor;
-mod mutex;
-mod semaphore;
-mod session;
 mod supervisor;
-mod waiter;
 
 use std::fmt;
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use crate::subprocess;
-use lictor_client::{ApiRequest, Client, ClientError};
+use lictor_client::{
+    ApiRequest, Cleanup, Client, Confirmation, Contender, Guard, Lock, LockError, Loss, Semaphore,
+    SessionOptions, Wait,
+};
 use lictor_proto::lock_session_name;
-use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
 
 use super::job::{Job, JobSignals, Orphans, Received, resume_process_group};
-use super::session::endings;
+use super::kv::printable;
 use super::{CommandError, ExitCodeResult, Ui, query_failed};
 use crate::args::lock::LockArgs;
-use contender::{Cleanup, Contender, until};
-use mutex::Mutex;
-pub(super) use mutex::explain_refusal;
-use session::Session;
+use crate::subprocess;
 use supervisor::{MESSAGES_MAX, Message, SUSPEND_REFUSED, supervise};
-use waiter::{Wait, Waiter};
 
 /// Exit code when `-child-exit-code` is set, and the child process failed or the lock was lost.
 const CHILD_FAILED: u8 = 2;
 /// The environment variable that passes the lock's fencing token to the child process.
 const FENCING_TOKEN_VARIABLE: &str = "LICTOR_FENCING_TOKEN";
-/// Time after `-timeout` that an attempt in progress gets to complete.
+/// Time after `-timeout` that the first request gets to complete.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for asking the server why the session has ended.
 const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for releasing the lock. If the release times out, the session's TTL frees the lock.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Delay before retrying a request after a transient error.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay of a response after which a renewal or a monitor's query is repeated on a new connection.
-const LATE_AFTER: Duration = Duration::from_millis(1500);
+/// Time after which a command that is giving up says what it waits for.
+const SLOW_CLEANUP: Duration = Duration::from_millis(1500);
+/// Time without a confirmation after which the lock counts as lost. With the 5 seconds that the job gets to exit, it is
+/// shorter than the default lock-delay of 15 seconds.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(8500);
+/// The number of retries that fit in [`CONFIRMATION_TIMEOUT`]. Each further one extends it by a second.
+const RETRIES_INCLUDED: u32 = 3;
 
 /// Returns the key that a `lock` command contends for, if `session_name` is the default name of its session.
 pub(super) fn contended_key(session_name: &str) -> Option<String> {
     Some(super::kv::normalize_prefix(lock_session_name::prefix(session_name)?) + ".lock")
-}
-
-/// A failure to acquire or release the lock.
-#[derive(Debug, thiserror::Error)]
-enum LockError {
-    #[error("failed to {operation}: {source}")]
-    Client {
-        operation: &'static str,
-        source: ClientError,
-    },
-    #[error("Existing key does not match lock use")]
-    KeyConflict,
-    #[error("semaphore limit conflict (lock: {theirs}, local: {ours})")]
-    LimitConflict { theirs: u64, ours: u64 },
-    #[error("failed to make contender entry")]
-    ContenderEntryFailed,
-    #[error("failed to decode lock value: {0}")]
-    InvalidValue(String),
-    #[error("timed out after {}s while releasing the lock and cleaning up its session and keys", RELEASE_TIMEOUT.as_secs())]
-    TimedOut,
-}
-
-impl LockError {
-    /// Returns a `map_err` closure that adds the name of the operation to a client error.
-    fn context(operation: &'static str) -> impl FnOnce(ClientError) -> Self {
-        move |source| Self::Client { operation, source }
-    }
-
-    fn is_transient(&self) -> bool {
-        matches!(self, Self::Client { source, .. } if source.is_transient())
-    }
 }
 
 /// Validated options of the `lock` command.
@@ -104,15 +65,14 @@ struct LockOptions {
 
 pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let options = LockOptions::new(args)?;
-    let mut client = ui.client(&options.args.client)?;
+    let client = ui.client(&options.args.client)?;
     let deadline = options.timeout.map(|timeout| Instant::now() + timeout);
-    let last_deadline = deadline.map(|deadline| deadline + ATTEMPT_TIMEOUT);
     // Consul reads `agent/self` here, which needs agent:read.
-    until(last_deadline, client.send(ApiRequest::get("status/leader")))
-        .await
-        .ok_or_else(not_acquired)?
-        .map_err(query_failed)?;
-    client.disconnect();
+    let limit = options
+        .timeout
+        .map_or(Duration::MAX, |timeout| timeout + ATTEMPT_TIMEOUT);
+    let reached = timeout(limit, client.send(ApiRequest::get("status/leader"))).await;
+    reached.map_err(|_| not_acquired())?.map_err(query_failed)?;
     let signals = JobSignals::unsuspendable()?;
     let description = if options.limit == 1 {
         format!("lock at path: {}", options.key())
@@ -124,41 +84,16 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     };
     options.print_verbose(ui, format_args!("Setting up {description}"));
     options.print_verbose(ui, "Attempting lock acquisition");
-    let waiter = tokio::select! {
-        waiter = until(last_deadline, Waiter::new(&options, &client)) => waiter,
-        () = wait_for_shutdown(&signals, ui) => return Err(not_acquired()),
-    };
-    let mut waiter = waiter.ok_or_else(not_acquired)?.map_err(acquisition_failed)?;
-    let mut last_warning = None;
-    loop {
-        let wait = tokio::select! {
-            wait = until(last_deadline, waiter.wait(&options, &client, deadline)) => wait,
-            () = wait_for_shutdown(&signals, ui) => None,
-        };
-        match wait.unwrap_or(Ok(Wait::Abandoned)) {
-            Ok(Wait::Acquired) => break,
-            Ok(Wait::Interrupted(reason)) => {
-                if last_warning.replace(reason.clone()).as_ref() != Some(&reason) {
-                    let _ = ui.warn(format_args!(
-                        "Still waiting for the lock, and retrying after an error: {reason}"
-                    ));
-                }
-            }
-            Ok(Wait::Abandoned) => {
-                abandon(&options, &mut waiter, &client, &signals, ui).await;
-                return Err(not_acquired().because(waiter.obstacle()));
-            }
-            Err(error) => {
-                // Destroy the session now, so that other contenders need not wait for its TTL to expire.
-                let _ = tokio::time::timeout(RELEASE_TIMEOUT, waiter.session.destroy(&client)).await;
-                return Err(acquisition_failed(error));
-            }
-        }
-    }
+    let mut contender = options.contender(&client);
+    let guard = acquire(&options, &mut contender, deadline, &signals, ui).await?;
 
-    let has_failed = run_child(&options, &waiter.contender, &waiter.session, signals, &client, ui).await?;
-    let released = report_cleanup(&options, release_and_clean_up(&mut waiter, &client).await, ui);
-    if !has_failed || options.args.child_exit_code != Some(true) {
+    let has_failed = run_child(&options, &guard, signals, &client, ui).await;
+    let cleaned = match guard.release().await {
+        Ok(()) => contender.clean_up().await,
+        Err(error) => Err(error),
+    };
+    let released = report_cleanup(&options, cleaned, ui);
+    if !has_failed? || options.args.child_exit_code != Some(true) {
         return released.map(|()| 0);
     }
     // The release usually fails if the agent is down. Exit code 1 would suggest that the child never ran.
@@ -168,16 +103,52 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     Ok(CHILD_FAILED)
 }
 
-/// Cleans up after a wait that has not acquired the lock. A cancelled request may have acquired it nevertheless.
-async fn abandon(
+/// Waits for the lock until `deadline`, or until a shutdown signal arrives.
+async fn acquire(
     options: &LockOptions,
-    waiter: &mut Waiter,
-    client: &Client,
+    contender: &mut Contender,
+    deadline: Option<Instant>,
     signals: &JobSignals,
     ui: &mut Ui<'_>,
-) {
-    let mut cleanup = std::pin::pin!(release_and_clean_up(waiter, client));
-    let cleaned = if let Ok(cleaned) = tokio::time::timeout(LATE_AFTER, &mut cleanup).await {
+) -> Result<Guard, CommandError> {
+    let mut last_warning = None;
+    let reason = loop {
+        let wait = tokio::select! {
+            wait = contender.wait(deadline) => wait,
+            () = wait_for_shutdown(signals, ui) => Ok(Wait::TimedOut),
+        };
+        match wait {
+            Ok(Wait::Acquired(guard)) => return Ok(*guard),
+            Ok(Wait::Interrupted(error)) => {
+                let reason = describe(&error);
+                if last_warning.replace(reason.clone()).as_ref() != Some(&reason) {
+                    let _ = ui.warn(format_args!(
+                        "Still waiting for the lock, and retrying after an error: {reason}"
+                    ));
+                }
+            }
+            Ok(Wait::TimedOut) => break contender.obstacle().map(str::to_owned),
+            Err(error @ LockError::SessionLost(_)) => break Some(describe(&error)),
+            Err(error) => {
+                // End the session now, so that other contenders need not wait for it to expire.
+                let _ = contender.withdraw().await;
+                return Err(acquisition_failed(error));
+            }
+        }
+    };
+    if contender.has_session() {
+        abandon(options, contender, signals, ui).await;
+    }
+    Err(not_acquired().because(reason))
+}
+
+/// Cleans up after a wait that has not acquired the lock. A cancelled request may have acquired it nevertheless.
+async fn abandon(options: &LockOptions, contender: &mut Contender, signals: &JobSignals, ui: &mut Ui<'_>) {
+    let mut cleanup = std::pin::pin!(async {
+        contender.withdraw().await?;
+        contender.clean_up().await
+    });
+    let cleaned = if let Ok(cleaned) = timeout(SLOW_CLEANUP, &mut cleanup).await {
         cleaned
     } else {
         let _ = ui.warn("Waiting for the agent to end the lock's session; interrupt again to exit at once");
@@ -203,11 +174,26 @@ async fn wait_for_shutdown(signals: &JobSignals, ui: &mut Ui<'_>) {
     }
 }
 
-/// Returns the record of the session's ending, if the server has one and responds in time.
-async fn find_ending(client: &Client, session: &Session) -> Option<serde_json::Value> {
-    let (mut client, id) = (client.with_new_connection(), session.id());
-    let ending = tokio::time::timeout(EXPLANATION_TIMEOUT, endings::find(&mut client, &id));
-    ending.await.ok()?
+/// Explains a loss in one clause that names the session.
+async fn explain_loss(loss: Loss, client: &Client, session: &str) -> String {
+    let ending = match loss {
+        Loss::SessionEnded(Some(ending)) => *ending,
+        // The report of the loss could not wait for a slow server.
+        Loss::SessionEnded(None) | Loss::Released | Loss::KeyDeleted | Loss::Taken(_) => {
+            let ending = timeout(EXPLANATION_TIMEOUT, client.session_ending(session)).await;
+            match ending {
+                Ok(Ok(Some(ending))) => ending,
+                _ => return describe(&format_args!("{loss}; its session was {session}")),
+            }
+        }
+        _ => return describe(&format_args!("{loss}; its session was {session}")),
+    };
+    describe(&ending)
+}
+
+/// Formats a reason, which may contain the text of other clients, for a terminal.
+fn describe(reason: &impl fmt::Display) -> String {
+    printable(&reason.to_string()).into_owned()
 }
 
 fn not_acquired() -> CommandError {
@@ -218,7 +204,7 @@ fn not_acquired() -> CommandError {
     clippy::needless_pass_by_value,
     reason = "passed to `map_err`, which provides the error by value"
 )]
-fn acquisition_failed(error: LockError) -> CommandError {
+pub(super) fn acquisition_failed(error: LockError) -> CommandError {
     CommandError(format!("Lock acquisition failed: {error}"))
 }
 
@@ -260,6 +246,23 @@ impl LockOptions {
         format!("{}.lock", self.normalized_prefix())
     }
 
+    fn contender(&self, client: &Client) -> Contender {
+        let extension = Duration::from_secs(self.retries.saturating_sub(RETRIES_INCLUDED).into());
+        let options = lictor_client::LockOptions {
+            session: session_options(client, self.session_name()),
+            confirmation: Some(Confirmation {
+                timeout: CONFIRMATION_TIMEOUT + extension,
+                retries: self.retries,
+            }),
+        };
+        match self.limit {
+            1 => Lock::new(client, &self.key()).with_options(options).contender(),
+            limit => Semaphore::new(client, &self.normalized_prefix(), limit)
+                .with_options(options)
+                .contender(),
+        }
+    }
+
     fn session_name(&self) -> String {
         if self.args.name.is_empty() {
             lock_session_name::for_command(&self.child.join(" "), &self.prefix)
@@ -279,15 +282,13 @@ impl LockOptions {
 /// stopped because the lock was lost.
 async fn run_child(
     options: &LockOptions,
-    contender: &Contender,
-    session: &Session,
+    guard: &Guard,
     signals: JobSignals,
     client: &Client,
     ui: &mut Ui<'_>,
 ) -> Result<bool, CommandError> {
-    let monitor = contender.watch(client.with_new_connection(), options.retries);
     options.print_verbose(ui, "Starting handler");
-    let job = match start_job(options, contender, ui) {
+    let job = match start_job(options, guard, client, ui) {
         Ok(job) => job,
         Err(failure) => {
             let _ = ui.warn(failure.0);
@@ -295,8 +296,7 @@ async fn run_child(
         }
     };
     let (messages_tx, mut messages) = mpsc::channel(MESSAGES_MAX);
-    let lost = wait_for_loss(&monitor, session);
-    let supervisor = tokio::spawn(supervise(job, signals, lost, messages_tx));
+    let supervisor = tokio::spawn(supervise(job, signals, guard.lost(), messages_tx));
     while let Some(message) = messages.recv().await {
         match message {
             Message::Step(text) => options.print_verbose(ui, text),
@@ -305,28 +305,28 @@ async fn run_child(
     }
     let end = supervisor.await.map_err(CommandError::error)?;
     let end = end.map_err(|error| CommandError(format!("Error waiting for handler: {error}")))?;
-    if end.was_lost {
-        let ending = find_ending(client, session).await;
-        let reason = match &ending {
-            Some(ending) => endings::explain(ending),
-            None => format!(
-                "its key was released or deleted, or the agent or the leader did not respond; its session was {}",
-                session.id()
-            ),
-        };
+    let was_lost = end.loss.is_some();
+    if let Some(loss) = end.loss {
+        let reason = explain_loss(loss, client, guard.session_id()).await;
         let _ = ui.warn(format_args!("Lost the lock: {reason}"));
     }
     let Some(reason) = subprocess::exit_error(end.status) else {
-        return Ok(end.was_lost);
+        return Ok(was_lost);
     };
     let _ = ui.warn(format_args!("Error running handler: {reason}"));
-    Ok(end.was_lost || !end.was_terminated)
+    Ok(was_lost || !end.was_terminated)
 }
 
-fn start_job(options: &LockOptions, contender: &Contender, ui: &Ui<'_>) -> Result<Job, CommandError> {
+fn start_job(
+    options: &LockOptions,
+    guard: &Guard,
+    client: &Client,
+    ui: &Ui<'_>,
+) -> Result<Job, CommandError> {
     let mut command = subprocess::command(&options.child, options.args.shell.unwrap_or(true), ui.env);
     command.env("CONSUL_LOCK_HELD", "true");
-    match contender.fencing_token() {
+    subprocess::pass_one_address(&mut command, client, ui.env);
+    match guard.fencing_token() {
         Some(token) => command.env(FENCING_TOKEN_VARIABLE, token.to_string()),
         // The child must not inherit the token of an enclosing `lock` command.
         None => command.env_remove(FENCING_TOKEN_VARIABLE),
@@ -339,118 +339,13 @@ fn start_job(options: &LockOptions, contender: &Contender, ui: &Ui<'_>) -> Resul
     Job::spawn(command.as_std(), no_input.as_ref(), Orphans::Adopt)
 }
 
-/// A single-holder KV lock that this process holds, for other commands such as `snapshot agent`.
-#[derive(Debug)]
-pub(in crate::commands) struct HeldLock {
-    client: Client,
-    session: Session,
-    mutex: Mutex,
-    monitor: LossMonitor,
-}
-
-impl HeldLock {
-    /// Creates a session called `name` and waits until it has acquired the lock on `key`.
-    pub(in crate::commands) async fn acquire(
-        client: &Client,
-        key: &str,
-        name: &str,
-    ) -> Result<Self, CommandError> {
-        /// The monitor tolerates any number of transient errors, such as those during a server's restart. The
-        /// lock still counts as lost once its session has not been renewed for one TTL.
-        const RETRIES: u32 = u32::MAX;
-        let mut client = client.with_new_connection();
-        let session = Session::create(&mut client, name, false)
-            .await
-            .map_err(acquisition_failed)?;
-        let mut mutex = Mutex::new(client.with_new_connection(), key, session.id());
-        mutex.acquire(None).await.map_err(acquisition_failed)?;
-        Ok(Self {
-            monitor: LossMonitor::new(mutex.with_client(client.with_new_connection()).watch(RETRIES)),
-            client,
-            session,
-            mutex,
-        })
+/// Returns the settings of a command's session. As in Consul, it ends with its agent, unless the client has other addresses.
+pub(super) fn session_options(client: &Client, name: String) -> SessionOptions {
+    SessionOptions {
+        name,
+        is_bound_to_node: !client.has_several_addresses(),
+        ..SessionOptions::default()
     }
-
-    /// Waits until the lock is lost.
-    pub(in crate::commands) async fn lost(&self) {
-        wait_for_loss(&self.monitor, &self.session).await;
-    }
-
-    /// Waits until the cluster responds to requests again, which requires a reachable server and a leader.
-    pub(in crate::commands) async fn wait_for_server(&mut self) {
-        self.session.wait_for_server(&mut self.client).await;
-    }
-
-    /// Releases the lock and destroys the session. If that fails, the session's TTL frees the lock.
-    pub(in crate::commands) async fn release(mut self) {
-        let release = async {
-            let released = self.mutex.release().await;
-            self.session.destroy(&self.client).await;
-            released
-        };
-        // Ignore errors, because the session expires anyway.
-        let _ = tokio::time::timeout(RELEASE_TIMEOUT, release).await;
-    }
-}
-
-/// Waits until the lock or its session is lost.
-fn wait_for_loss(monitor: &LossMonitor, session: &Session) -> impl Future<Output = ()> + use<> {
-    let (lock_lost, session_lost) = (monitor.lost(), session.lost());
-    async {
-        tokio::select! {
-            () = lock_lost => {}
-            () = session_lost => {}
-        }
-    }
-}
-
-/// A handle on a background task that ends when a lock or session is lost. Dropping the handle aborts the
-/// task.
-#[derive(Debug)]
-struct LossMonitor {
-    alive: watch::Receiver<()>,
-    _task: tokio_util::task::AbortOnDropHandle<()>,
-}
-
-impl LossMonitor {
-    /// Spawns `lost`, a future that completes when the lock or session is lost.
-    fn new(lost: impl Future<Output = ()> + Send + 'static) -> Self {
-        let (alive_tx, alive) = watch::channel(());
-        let task = tokio::spawn(async move {
-            lost.await;
-            drop(alive_tx);
-        });
-        Self {
-            alive,
-            _task: tokio_util::task::AbortOnDropHandle::new(task),
-        }
-    }
-
-    /// Waits until the task has ended for any reason.
-    fn lost(&self) -> impl Future<Output = ()> + use<> {
-        let mut alive = self.alive.clone();
-        async move {
-            // `changed` returns an error when the task drops the sender.
-            let _ = alive.changed().await;
-        }
-    }
-}
-
-/// Releases the lock, destroys the session, and deletes the lock key unless another client is using it.
-async fn release_and_clean_up(waiter: &mut Waiter, client: &Client) -> Result<Cleanup, LockError> {
-    let Waiter {
-        contender, session, ..
-    } = waiter;
-    let release = async {
-        let released = contender.release().await;
-        session.destroy(client).await;
-        released?;
-        contender.clean_up().await
-    };
-    tokio::time::timeout(RELEASE_TIMEOUT, release)
-        .await
-        .unwrap_or(Err(LockError::TimedOut))
 }
 
 fn report_cleanup(

@@ -125,7 +125,7 @@ pub(crate) async fn run(args: &LocksArgs, ui: &mut Ui<'_>) -> CommandResult {
     locks.sort_by(|a, b| a.key.cmp(&b.key));
     // Only the leader has the timers.
     if reader.has_leader
-        && let Err(error) = add_times(&mut locks, &mut reader.client).await
+        && let Err(error) = add_times(&mut locks, &reader.client).await
     {
         ui.warn(format_args!("Warning: Some remaining times are unknown: {error}"))?;
     }
@@ -134,7 +134,7 @@ pub(crate) async fn run(args: &LocksArgs, ui: &mut Ui<'_>) -> CommandResult {
         OutputFormat::Pretty if locks.is_empty() => ui.warn("No locks found.")?,
         OutputFormat::Pretty => print_locks(&locks, ui)?,
     }
-    warn_about_acls(&mut reader.client, acls, ui).await
+    warn_about_acls(&reader.client, acls, ui).await
 }
 
 fn describe_kv_locks(locks: Vec<KvLock>, sessions: &[Session], endings: &[Value]) -> Vec<LockStatus> {
@@ -228,7 +228,7 @@ fn describe_fair_locks(entries: Vec<FairLockEntry>) -> impl Iterator<Item = Lock
     locks.into_values()
 }
 
-async fn add_times(mut locks: &mut [LockStatus], client: &mut Client) -> Result<(), ClientError> {
+async fn add_times(mut locks: &mut [LockStatus], client: &Client) -> Result<(), ClientError> {
     let mut result = Ok(());
     while !locks.is_empty() {
         let mut len_bytes = 0;
@@ -247,7 +247,7 @@ async fn add_times(mut locks: &mut [LockStatus], client: &mut Client) -> Result<
     result
 }
 
-async fn add_batch_of_times(locks: &mut [LockStatus], client: &mut Client) -> Result<(), ClientError> {
+async fn add_batch_of_times(locks: &mut [LockStatus], client: &Client) -> Result<(), ClientError> {
     let mut request = ApiRequest::get("locks/times");
     for (parameter, _, name) in locks.iter().map(LockStatus::timer) {
         request = request.with(parameter, name);

@@ -40,9 +40,9 @@ pub(crate) async fn login(args: &LoginArgs, ui: &mut Ui<'_>) -> CommandResult {
         })?;
         meta.insert(key, value);
     }
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let token = match &args.bearer_token_file {
-        None if args.kind == "oidc" => login_with_oidc(args, &meta, &mut client, ui).await?,
+        None if args.kind == "oidc" => login_with_oidc(args, &meta, &client, ui).await?,
         None => return Err(missing("-bearer-token-file")),
         Some(file) => {
             let path = file.display();
@@ -52,7 +52,7 @@ pub(crate) async fn login(args: &LoginArgs, ui: &mut Ui<'_>) -> CommandResult {
                 return Err(CommandError(format!("No bearer token found in {path}")));
             }
             let body = json!({ "AuthMethod": args.method, "BearerToken": bearer.trim(), "Meta": meta });
-            post_login("acl/login", &body, &mut client).await?
+            post_login("acl/login", &body, &client).await?
         }
     };
     let secret = token["SecretID"].as_str().unwrap_or_default();
@@ -74,7 +74,7 @@ pub(crate) async fn logout(args: &LogoutArgs, ui: &mut Ui<'_>) -> CommandResult 
     Ok(())
 }
 
-async fn post_login(path: &str, body: &Value, client: &mut Client) -> Result<Value, CommandError> {
+async fn post_login(path: &str, body: &Value, client: &Client) -> Result<Value, CommandError> {
     let response = client
         .send(ApiRequest::post(path).with_body(body.to_string()))
         .await;
@@ -98,7 +98,7 @@ fn write_token_file(file: &Path, secret: &str) -> std::io::Result<()> {
 async fn login_with_oidc(
     args: &LoginArgs,
     meta: &BTreeMap<&str, &str>,
-    client: &mut Client,
+    client: &Client,
     ui: &mut Ui<'_>,
 ) -> Result<Value, CommandError> {
     let address = &args.oidc_callback_listen_addr;

@@ -38,9 +38,9 @@ pub(crate) async fn run(args: &MaintArgs, ui: &mut Ui<'_>) -> CommandResult {
     if !enable && !disable && !args.service.is_empty() {
         return usage_error("Service requires either -enable or -disable");
     }
-    let mut client = ui.local_client(&args.client).await?;
+    let client = ui.single_client(&args.client).await?;
     if !enable && !disable {
-        return print_status(&mut client, args.format, ui).await;
+        return print_status(&client, args.format, ui).await;
     }
     let service = (!args.service.is_empty()).then_some(args.service.as_str());
     let path = match service {
@@ -64,7 +64,7 @@ pub(crate) async fn run(args: &MaintArgs, ui: &mut Ui<'_>) -> CommandResult {
 }
 
 /// Prints the node and services that are in maintenance mode, if any.
-async fn print_status(client: &mut Client, format: OutputFormat, ui: &mut Ui<'_>) -> CommandResult {
+async fn print_status(client: &Client, format: OutputFormat, ui: &mut Ui<'_>) -> CommandResult {
     let checks: BTreeMap<String, Check> = client
         .fetch(ApiRequest::get("agent/checks"))
         .await

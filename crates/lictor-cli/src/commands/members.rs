@@ -122,7 +122,7 @@ pub(crate) async fn run(args: &MembersArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
         .with_optional("filter", args.filter.as_deref())
         .with_optional("explain", (is_json || shows_own_version).then_some(""));
     let failed = |error| CommandError(format!("Error retrieving members: {error}"));
-    let mut client = ui.local_client(&args.client).await?;
+    let client = ui.local_client(&args.client).await?;
     let response = client.send(request).await;
     let response = response.and_then(ApiResponse::require_found).map_err(failed)?;
     let mut found = Vec::new();
@@ -133,10 +133,10 @@ pub(crate) async fn run(args: &MembersArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     for object in objects.ok_or_else(needs_server)? {
         found.push((decode::<Member>(&object)?.with_default_tags(), object));
     }
-    if let Some(advice) = &response.no_leader_advice {
+    if let Some(advice) = response.header(super::NO_LEADER_HEADER) {
         ui.warn(format_args!("Warning: {advice}"))?;
     }
-    warn_about_acls(&mut client, (&response).into(), ui).await?;
+    warn_about_acls(&client, (&response).into(), ui).await?;
     found.retain(|(member, _)| status_filter.is_match(member.status()));
     found.sort_by(|(a, _), (b, _)| a.name.cmp(&b.name));
     let (members, objects): (Vec<_>, Vec<_>) = found.into_iter().unzip();

@@ -20,8 +20,11 @@ pub(crate) async fn run(args: MirrorArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
         ));
     }
     let source = Client::new(source_endpoint(&args, ui)?).map_err(CommandError::error)?;
+    if source.has_several_addresses() {
+        return Err(CommandError::error("-from takes one address, not a list"));
+    }
     let target = ui
-        .local_client(&ClientArgs {
+        .single_client(&ClientArgs {
             stale: None,
             ..args.client
         })

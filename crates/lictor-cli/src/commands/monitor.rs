@@ -10,7 +10,7 @@ use crate::args::OutputFormat;
 use crate::args::agent_admin::MonitorArgs;
 
 pub(crate) async fn run(args: &MonitorArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.local_client(&args.client).await?;
+    let client = ui.single_client(&args.client).await?;
     let mut signals = ShutdownSignals::new()?;
     let json = (args.log_json == Some(true) || args.format == OutputFormat::Json).then_some("true");
     let request = ApiRequest::get("agent/monitor")

@@ -63,7 +63,7 @@ pub(crate) async fn run(args: &RttArgs, ui: &mut Ui<'_>) -> CommandResult {
         return Err(CommandError("One or two node names must be specified".to_owned()));
     }
     let wan = args.wan == Some(true);
-    let mut client = connect(args, ui).await?;
+    let client = connect(args, ui).await?;
     let mut names = args.nodes.clone();
     if names.len() == 1 {
         let agent_info: Result<AgentSelf, _> = client.fetch(ApiRequest::get("agent/self")).await;
@@ -84,7 +84,7 @@ pub(crate) async fn run(args: &RttArgs, ui: &mut Ui<'_>) -> CommandResult {
                 "Node names must be specified as <node name>.<datacenter> with -wan".to_owned(),
             ));
         };
-        let areas: Vec<AreaCoordinates> = fetch(&mut client, "coordinate/datacenters").await?;
+        let areas: Vec<AreaCoordinates> = fetch(&client, "coordinate/datacenters").await?;
         for ((node, datacenter), name) in parsed.into_iter().zip(&names) {
             let mut found = areas
                 .iter()
@@ -106,7 +106,7 @@ pub(crate) async fn run(args: &RttArgs, ui: &mut Ui<'_>) -> CommandResult {
         }
         "WAN"
     } else {
-        let entries: Vec<NodeCoordinate> = fetch(&mut client, "coordinate/nodes").await?;
+        let entries: Vec<NodeCoordinate> = fetch(&client, "coordinate/nodes").await?;
         for name in &names {
             let found = entries.iter().find(|entry| entry.node == *name);
             coordinates.push(found.map(|entry| entry.coord.clone()).ok_or(name));
@@ -136,7 +136,7 @@ async fn connect(args: &RttArgs, ui: &mut Ui<'_>) -> Result<Client, CommandError
     }
 }
 
-async fn fetch<T: serde::de::DeserializeOwned>(client: &mut Client, path: &str) -> Result<T, CommandError> {
+async fn fetch<T: serde::de::DeserializeOwned>(client: &Client, path: &str) -> Result<T, CommandError> {
     let found = client.fetch(ApiRequest::get(path)).await;
     found.map_err(|error| CommandError(format!("Error getting coordinates: {error}")))
 }

@@ -32,7 +32,7 @@ async fn register(args: RegisterArgs, ui: &mut Ui<'_>) -> CommandResult {
             ));
         }
     };
-    let mut client = ui.local_client(&args.client).await?;
+    let client = ui.single_client(&args.client).await?;
     for service in services {
         let name = string_field(&service, "Name");
         let request = ApiRequest::put("agent/service/register", Value::Object(service).to_string());
@@ -87,19 +87,19 @@ fn from_flags(args: &RegisterArgs) -> Result<Map<String, Value>, CommandError> {
 }
 
 async fn deregister(args: &DeregisterArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.local_client(&args.client).await?;
+    let client = ui.single_client(&args.client).await?;
     match (args.files.as_slice(), &args.id) {
         ([], None) => Err(CommandError(
             "Service deregistration requires at least one argument or -id.".to_owned(),
         )),
-        ([], Some(id)) => remove(&mut client, id, "", ui).await,
+        ([], Some(id)) => remove(&client, id, "", ui).await,
         (files, None) => {
             for service in config_file::load_services(files)? {
                 let (id, name) = (string_field(&service, "ID"), string_field(&service, "Name"));
                 // The service ID defaults to the service name.
                 let id = if id.is_empty() { &name } else { &id };
                 if !id.is_empty() {
-                    remove(&mut client, id, &name, ui).await?;
+                    remove(&client, id, &name, ui).await?;
                 }
             }
             Ok(())
@@ -110,7 +110,7 @@ async fn deregister(args: &DeregisterArgs, ui: &mut Ui<'_>) -> CommandResult {
     }
 }
 
-async fn remove(client: &mut Client, id: &str, name: &str, ui: &mut Ui<'_>) -> CommandResult {
+async fn remove(client: &Client, id: &str, name: &str, ui: &mut Ui<'_>) -> CommandResult {
     let path = format!("agent/service/deregister/{id}");
     let removed = client.send(ApiRequest::put(&path, "")).await;
     removed.map_err(|error| CommandError(format!("Error deregistering service {name:?}: {error}")))?;

@@ -66,7 +66,7 @@ async fn create(args: CreateArgs, ui: &mut Ui<'_>) -> CommandResult {
         let checks: Vec<_> = args.service_check.iter().map(|id| json!({ "ID": id })).collect();
         body.insert("ServiceChecks".to_owned(), Value::Array(checks));
     }
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let request = ApiRequest::put("session/create", Value::Object(body).to_string());
     let response = client
         .send(request)
@@ -107,7 +107,7 @@ async fn resolve_id(
         let ids = sessions.iter().filter_map(|session| session["ID"].as_str());
         let ids: BTreeSet<_> = ids.filter(|id| id.starts_with(&lowercase)).collect();
         match Vec::from_iter(ids)[..] {
-            [] if lists.last() == Some(path) => warn_about_acls(&mut reader.client, acls, ui).await?,
+            [] if lists.last() == Some(path) => warn_about_acls(&reader.client, acls, ui).await?,
             [] => {}
             [id] => return Ok(id.to_owned()),
             [first, second, ..] => {
@@ -122,7 +122,7 @@ async fn resolve_id(
 
 async fn destroy(prefix: &str, format: OutputFormat, args: &ClientArgs, ui: &mut Ui<'_>) -> CommandResult {
     let id = resolve_id(prefix, &["session/list"], args, ui).await?;
-    let mut client = ui.client(args)?;
+    let client = ui.client(args)?;
     let failed = |error| request_failed("destroy session", error);
     // The API reports success for a session that does not exist.
     let found = client.fetch(ApiRequest::get(&format!("session/info/{id}"))).await;
@@ -133,7 +133,7 @@ async fn destroy(prefix: &str, format: OutputFormat, args: &ClientArgs, ui: &mut
         .await;
     let response = response.map_err(failed)?;
     if found.unwrap_or_default().is_empty() {
-        return Err(not_found(&id).because(endings::find_reason(&mut client, &id).await));
+        return Err(not_found(&id).because(endings::find_reason(&client, &id).await));
     }
     let result = parse(&response)?;
     match format {
@@ -164,7 +164,7 @@ async fn info(args: &SessionIdArgs, ui: &mut Ui<'_>) -> CommandResult {
     })?;
     let Some(ending) = endings.first() else {
         acls.is_filtered |= ending_acls.is_filtered;
-        warn_about_acls(&mut reader.client, acls, ui).await?;
+        warn_about_acls(&reader.client, acls, ui).await?;
         return Err(not_found(&id));
     };
     match args.format {
@@ -176,13 +176,13 @@ async fn info(args: &SessionIdArgs, ui: &mut Ui<'_>) -> CommandResult {
 
 async fn renew(args: &SessionIdArgs, ui: &mut Ui<'_>) -> CommandResult {
     let id = resolve_id(&args.id, &["session/list", "session/ended"], &args.client, ui).await?;
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let path = format!("session/renew/{id}");
     match client.send(ApiRequest::put(&path, "")).await {
         Err(ClientError::Status {
             status: StatusCode::NOT_FOUND,
             ..
-        }) => Err(not_found(&id).because(endings::find_reason(&mut client, &id).await)),
+        }) => Err(not_found(&id).because(endings::find_reason(&client, &id).await)),
         response => {
             let sessions = parse(&response.map_err(query_failed)?)?;
             print_session(sessions.get(0).ok_or_else(|| not_found(&id))?, args.format, ui)
@@ -203,7 +203,7 @@ async fn list(
         OutputFormat::Json => ui.line(format_args!("{:#}", Value::Array(sessions)))?,
         OutputFormat::Pretty => print_table(ui, &to_table(&sessions))?,
     }
-    warn_about_acls(&mut reader.client, acls, ui).await
+    warn_about_acls(&reader.client, acls, ui).await
 }
 
 fn not_found(id: &str) -> CommandError {

@@ -48,7 +48,7 @@ pub(crate) async fn run(command: SnapshotCommand, ui: &mut Ui<'_>) -> CommandRes
 
 async fn save(args: SaveArgs, ui: &mut Ui<'_>) -> CommandResult {
     let file = file_argument(&args.file)?;
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let failed = |error| CommandError(format!("Error saving snapshot: {error}"));
     let named = args.client.datacenter.clone().filter(|name| !name.is_empty());
     let datacenter = if named.is_none() && args.append_filename.contains("dc") {
@@ -58,7 +58,7 @@ async fn save(args: SaveArgs, ui: &mut Ui<'_>) -> CommandResult {
         named
     };
     let file = append_to_filename(file, &args.append_filename, datacenter.as_deref());
-    let (temp_file, index) = download(&mut client, &file, ui).await?;
+    let (temp_file, index) = download(&client, &file, ui).await?;
     if args.format == Some(SnapshotFormat::Consul) {
         convert_to_consul_format(&temp_file, ui)?;
     }
@@ -69,7 +69,7 @@ async fn save(args: SaveArgs, ui: &mut Ui<'_>) -> CommandResult {
 
 /// Saves a snapshot to `file` and returns its index. The file appears under that name only after it has been
 /// verified.
-async fn save_to(client: &mut Client, file: &str, ui: &Ui<'_>) -> Result<u64, CommandError> {
+async fn save_to(client: &Client, file: &str, ui: &Ui<'_>) -> Result<u64, CommandError> {
     let (temp_file, index) = download(client, file, ui).await?;
     temp_file.persist(file)?;
     Ok(index)
@@ -77,7 +77,7 @@ async fn save_to(client: &mut Client, file: &str, ui: &Ui<'_>) -> Result<u64, Co
 
 /// Downloads a snapshot into a temporary file next to `file`, verifying it as it streams. Returns the
 /// temporary file and the snapshot's index.
-async fn download(client: &mut Client, file: &str, ui: &Ui<'_>) -> Result<(TempSnapshot, u64), CommandError> {
+async fn download(client: &Client, file: &str, ui: &Ui<'_>) -> Result<(TempSnapshot, u64), CommandError> {
     let failed = |error| CommandError(format!("Error saving snapshot: {error}"));
     let unverified = format!("{file}.unverified.tmp{}", std::process::id());
     let write_failed = |error: &std::io::Error| {
@@ -238,7 +238,7 @@ async fn restore(args: RestoreArgs, ui: &mut Ui<'_>) -> CommandResult {
         None => open(&args.file, args.store, ui).await?,
         Some(at) => point_in_time::build_snapshot(at, file_argument(&args.file)?, args.store, ui).await?,
     };
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let failed = |error: &dyn std::fmt::Display| CommandError(format!("Error restoring snapshot: {error}"));
     let len_bytes = file.metadata().map_err(|error| failed(&error))?.len();
     let bar = progress_bar(ui, Some(len_bytes));

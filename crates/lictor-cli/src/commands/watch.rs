@@ -1,7 +1,7 @@
 //! Implements `watch`, which detects changes with blocking queries and passes each new result to a handler
 //! command.
 
-use lictor_client::ApiRequest;
+use lictor_client::{ApiRequest, Client};
 use lictor_config::build_query;
 use serde_json::Value;
 use tokio::net::unix::pipe;
@@ -9,13 +9,13 @@ use tokio::net::unix::pipe;
 use super::job::{Job, JobSignals, Orphans, Received};
 use super::{CommandError, CommandResult, ExitCodeResult, Ui, query_failed};
 use crate::args::watch::WatchArgs;
-use crate::{RunningWatch, subprocess, watch_handler};
+use crate::{start_watch, subprocess, watch_handler};
 
 pub(crate) async fn run(args: &WatchArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let query = build_query(&args.to_params()).map_err(|error| CommandError(error.to_string()))?;
     // Each agent lists only the events that it has received.
-    let mut client = if args.kind == "event" {
-        ui.local_client(&args.client).await?
+    let client = if args.kind == "event" {
+        ui.single_client(&args.client).await?
     } else {
         ui.client(&args.client)?
     };
@@ -24,31 +24,29 @@ pub(crate) async fn run(args: &WatchArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
         .await
         .map_err(query_failed)?;
     let signals = JobSignals::suspendable()?;
-    let mut watch = RunningWatch::new(client, query);
+    let mut watch = start_watch(&client, &query);
     loop {
         let next = tokio::select! {
-            next = watch.next() => next,
+            next = watch.changed() => next,
             _ = signals.next() => return Ok(0),
         };
-        let value = match next {
-            Ok(value) => value,
-            Err((error, delay)) => {
-                let (kind, seconds) = (&args.kind, delay.as_secs());
+        let (value, index) = match next {
+            Ok((Some(value), index)) => (value, index),
+            Ok((None, _)) => continue,
+            Err(error) => {
+                let (kind, seconds) = (&args.kind, error.retry_in.as_secs());
                 ui.warn(format_args!(
                     "[ERROR] watch.watch: Watch errored: type={kind} error={:?} retry={seconds}s",
                     error.to_string()
                 ))?;
-                tokio::select! {
-                    () = tokio::time::sleep(delay) => continue,
-                    _ = signals.next() => return Ok(0),
-                }
+                continue;
             }
         };
         if args.child.is_empty() {
             super::print_json(ui, &value)?;
             return Ok(0);
         }
-        let shutdown_requested = run_handler(args, &value, watch.index(), &signals, ui).await?;
+        let shutdown_requested = run_handler(args, &value, index, &client, &signals, ui).await?;
         if shutdown_requested {
             return Ok(0);
         }
@@ -61,11 +59,13 @@ async fn run_handler(
     args: &WatchArgs,
     value: &Value,
     index: u64,
+    client: &Client,
     signals: &JobSignals,
     ui: &mut Ui<'_>,
 ) -> Result<bool, CommandError> {
     std::io::Write::flush(&mut ui.out)?;
-    let command = watch_handler::command(&args.to_handler(), index, ui.env);
+    let mut command = watch_handler::command(&args.to_handler(), index, ui.env);
+    subprocess::pass_one_address(&mut command, client, ui.env);
     let pipe_failed = |error| {
         CommandError(format!(
             "Error starting handler: failed to create a pipe: {error}"

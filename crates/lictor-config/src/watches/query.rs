@@ -63,7 +63,7 @@ pub struct WatchQuery {
 
 impl WatchQuery {
     /// Returns the request, without an index.
-    pub fn request(&self) -> ApiRequest<'_> {
+    pub fn request(&self) -> ApiRequest {
         let request = ApiRequest::get(&self.path);
         (self.parameters.iter()).fold(request, |request, (name, value)| request.with(name, value))
     }

@@ -267,7 +267,7 @@ impl Mirror {
         let old = self.target.client.send(ApiRequest::delete(&key)).await;
         old.map_err(StepError::from)?;
         tokio::spawn(watch_request_key(
-            self.target.client.with_new_connection(),
+            self.target.client.clone(),
             key,
             Arc::clone(&self.cutover_requested),
         ));
@@ -319,10 +319,10 @@ impl Mirror {
     }
 }
 
-async fn watch_request_key(mut client: Client, path: String, cutover_requested: Arc<Notify>) {
+async fn watch_request_key(client: Client, path: String, cutover_requested: Arc<Notify>) {
     let mut index = None;
     loop {
-        match read_request_key(&mut client, &path, index).await {
+        match read_request_key(&client, &path, index).await {
             Ok((found, next)) => {
                 if found.is_some_and(|request| !request.is_acknowledged) && index != next {
                     cutover_requested.notify_one();
@@ -336,7 +336,7 @@ async fn watch_request_key(mut client: Client, path: String, cutover_requested: 
 
 /// Reads the cutover request key, as a blocking query if `index` is set. Returns the value and the new index.
 async fn read_request_key(
-    client: &mut Client,
+    client: &Client,
     path: &str,
     index: Option<u64>,
 ) -> Result<(Option<CutoverRequest>, Option<u64>), StepError> {

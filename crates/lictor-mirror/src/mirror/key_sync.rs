@@ -241,10 +241,7 @@ impl Mirror {
     ) -> Result<Vec<(String, T)>, StepError> {
         let mut reads = JoinSet::new();
         for name in names {
-            let store = self
-                .readers
-                .pop()
-                .unwrap_or_else(|| self.source.with_new_connection());
+            let store = self.readers.pop().unwrap_or_else(|| self.source.clone());
             reads.spawn(read(store, name));
         }
         let mut results = Vec::new();

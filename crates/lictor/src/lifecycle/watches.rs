@@ -1,7 +1,7 @@
 //! Runs the watches defined in the configuration. Each watch queries this agent's own HTTP API and runs its
 //! handler on every change.
 
-use lictor_cli::{RunningWatch, subprocess, watch_handler};
+use lictor_cli::{start_watch, subprocess, watch_handler};
 use lictor_client::{Client, ClientError, Endpoint};
 use lictor_config::{ListenAddr, RuntimeConfig, WatchConfig, WatchHandler, connectable_addr};
 use parking_lot::Mutex;
@@ -68,7 +68,7 @@ fn client(config: &RuntimeConfig, watch: &WatchConfig) -> Result<Client, ClientE
 }
 
 async fn run(client: Client, watch: WatchConfig) {
-    let mut watched = RunningWatch::new(client, watch.query);
+    let mut watched = start_watch(&client, &watch.query);
     let kind = &watch.kind;
     // The arguments of a handler may contain a password, so the log names only its program.
     let handler = match &watch.handler {
@@ -78,16 +78,14 @@ async fn run(client: Client, watch: WatchConfig) {
         WatchHandler::Http(_) => String::new(),
     };
     loop {
-        match watched.next().await {
-            Ok(state) => {
-                if let Err(error) = handle(&watch.handler, &state, watched.index()).await {
+        match watched.changed().await {
+            Ok((None, _)) => {}
+            Ok((Some(state), index)) => {
+                if let Err(error) = handle(&watch.handler, &state, index).await {
                     tracing::error!(handler, error = error.to_string(), "Failed to run watch handler");
                 }
             }
-            Err((error, backoff)) => {
-                tracing::error!(r#type = kind, %error, retry = ?backoff, "Watch errored");
-                tokio::time::sleep(backoff).await;
-            }
+            Err(error) => tracing::error!(r#type = kind, %error, retry = ?error.retry_in, "Watch errored"),
         }
     }
 }

@@ -26,17 +26,17 @@ pub(super) async fn run(command: AuthMethodCommand, ui: &mut Ui<'_>) -> CommandR
         AuthMethodCommand::Create(args) => {
             let mut row = fields([("Name", Some(args.name)), ("Type", Some(args.kind))]);
             apply_args(&mut row, args.method, ui)?;
-            let written = KIND.create(row, &mut ui.client(&args.output.client)?).await?;
+            let written = KIND.create(row, &ui.client(&args.output.client)?).await?;
             output::print_object(&KIND, &written, &args.output, ui)
         }
         AuthMethodCommand::Delete(args) => {
             require_name(&args.name)?;
-            let mut client = ui.client(&args.client)?;
-            KIND.delete_id(&args.name, &mut client, ui).await
+            let client = ui.client(&args.client)?;
+            KIND.delete_id(&args.name, &client, ui).await
         }
         AuthMethodCommand::List(args) => KIND.list(&args, ui).await,
         AuthMethodCommand::Read(args) => {
-            let row = find(&args.name, &mut ui.client(&args.output.client)?).await?;
+            let row = find(&args.name, &ui.client(&args.output.client)?).await?;
             output::print_object(&KIND, &row.into(), &args.output, ui)
         }
         AuthMethodCommand::Update(args) => update(*args, ui).await,
@@ -50,19 +50,19 @@ fn require_name(name: &str) -> CommandResult {
     Ok(())
 }
 
-async fn find(name: &str, client: &mut Client) -> Result<Map<String, Value>, CommandError> {
+async fn find(name: &str, client: &Client) -> Result<Map<String, Value>, CommandError> {
     require_name(name)?;
     KIND.fetch("name", name, client).await
 }
 
 async fn update(args: AuthMethodUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.client(&args.output.client)?;
-    let mut row = find(&args.name, &mut client).await?;
+    let client = ui.client(&args.output.client)?;
+    let mut row = find(&args.name, &client).await?;
     if args.no_merge == Some(true) {
         clear_fields(&mut row);
     }
     apply_args(&mut row, args.method, ui)?;
-    let written = KIND.update(row, &mut client).await?;
+    let written = KIND.update(row, &client).await?;
     output::print_object(&KIND, &written, &args.output, ui)
 }
 

@@ -26,31 +26,31 @@ pub(super) async fn run(command: BindingCommand, ui: &mut Ui<'_>) -> CommandResu
         BindingCommand::Create(args) => {
             let mut row = fields([("AuthMethod", Some(args.method))]);
             row.extend(fields_from_args(args.rule)?);
-            let written = KIND.create(row, &mut ui.client(&args.output.client)?).await?;
+            let written = KIND.create(row, &ui.client(&args.output.client)?).await?;
             output::print_object(&KIND, &written, &args.output, ui)
         }
         BindingCommand::Delete(args) => {
-            let mut client = ui.client(&args.client)?;
-            let id = resolve_id(&args.id, &mut client).await?;
-            KIND.delete_id(&id, &mut client, ui).await
+            let client = ui.client(&args.client)?;
+            let id = resolve_id(&args.id, &client).await?;
+            KIND.delete_id(&id, &client, ui).await
         }
         BindingCommand::List(args) => list(&args, ui).await,
         BindingCommand::Read(args) => {
-            let row = find(&args.id, &mut ui.client(&args.output.client)?).await?;
+            let row = find(&args.id, &ui.client(&args.output.client)?).await?;
             output::print_object(&KIND, &row.into(), &args.output, ui)
         }
         BindingCommand::Update(args) => update(args, ui).await,
     }
 }
 
-async fn resolve_id(id: &str, client: &mut Client) -> Result<String, CommandError> {
+async fn resolve_id(id: &str, client: &Client) -> Result<String, CommandError> {
     if id.is_empty() {
         return Err(CommandError("Must specify the -id parameter".to_owned()));
     }
     KIND.resolve_id(id, client).await
 }
 
-async fn find(id: &str, client: &mut Client) -> Result<Map<String, Value>, CommandError> {
+async fn find(id: &str, client: &Client) -> Result<Map<String, Value>, CommandError> {
     let id = resolve_id(id, client).await?;
     KIND.fetch("ID", &id, client).await
 }
@@ -65,13 +65,13 @@ async fn list(args: &BindingListArgs, ui: &mut Ui<'_>) -> CommandResult {
 
 async fn update(args: BindingUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let changes = fields_from_args(args.rule)?;
-    let mut client = ui.client(&args.output.client)?;
-    let mut row = find(&args.id, &mut client).await?;
+    let client = ui.client(&args.output.client)?;
+    let mut row = find(&args.id, &client).await?;
     if args.no_merge == Some(true) {
         clear_fields(&mut row);
     }
     row.extend(changes);
-    let written = KIND.update(row, &mut client).await?;
+    let written = KIND.update(row, &client).await?;
     output::print_object(&KIND, &written, &args.output, ui)
 }
 

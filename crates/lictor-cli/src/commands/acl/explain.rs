@@ -9,9 +9,9 @@ use crate::args::acl::ExplainArgs;
 use crate::commands::print_json;
 
 pub(super) async fn run(args: ExplainArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let accessor = match args.accessor_id {
-        Some(id) => Some(token::resolve_id(&id, &mut client).await?),
+        Some(id) => Some(token::resolve_id(&id, &client).await?),
         None => None,
     };
     let resource = args.resource.into_resource().map(|(kind, name)| match name {

@@ -25,14 +25,14 @@ pub(super) async fn run(command: PolicyCommand, ui: &mut Ui<'_>) -> CommandResul
 async fn create(args: PolicyCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut row = fields([("Name", Some(args.name))]);
     row.extend(fields_from_args(args.policy, ui)?);
-    let written = KIND.create(row, &mut ui.client(&args.output.client)?).await?;
+    let written = KIND.create(row, &ui.client(&args.output.client)?).await?;
     output::print_object(&KIND, &written, &args.output, ui)
 }
 
 async fn update(args: PolicyUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let changes = fields_from_args(args.policy, ui)?;
-    let mut client = ui.client(&args.output.client)?;
-    let mut row = KIND.find(&args.target, &mut client).await?;
+    let client = ui.client(&args.output.client)?;
+    let mut row = KIND.find(&args.target, &client).await?;
     if args.no_merge == Some(true) {
         clear_fields(&mut row);
     }
@@ -41,7 +41,7 @@ async fn update(args: PolicyUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
         Some(args.target.name).filter(|name| !name.is_empty()),
     )]));
     row.extend(changes);
-    let written = KIND.update(row, &mut client).await?;
+    let written = KIND.update(row, &client).await?;
     output::print_object(&KIND, &written, &args.output, ui)
 }
 

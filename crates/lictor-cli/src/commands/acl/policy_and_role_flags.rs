@@ -15,7 +15,7 @@ pub(super) type Grants = [(&'static str, Vec<Value>); 4];
 pub(super) async fn from_args(
     args: &GrantArgs,
     roles: &RolesArgs,
-    client: &mut Client,
+    client: &Client,
 ) -> Result<Grants, CommandError> {
     let services = args
         .service_identity
@@ -44,7 +44,7 @@ async fn links(
     kind: &AclObjectKind,
     ids: &[String],
     names: &[String],
-    client: &mut Client,
+    client: &Client,
 ) -> Result<Vec<Value>, CommandError> {
     let mut links: Vec<_> = names.iter().map(|name| json!({ "Name": name })).collect();
     for id in ids {

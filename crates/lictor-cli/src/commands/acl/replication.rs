@@ -27,7 +27,7 @@ pub(in crate::commands) struct Status {
 }
 
 impl Status {
-    pub(in crate::commands) async fn fetch(client: &mut Client) -> Result<Self, ClientError> {
+    pub(in crate::commands) async fn fetch(client: &Client) -> Result<Self, ClientError> {
         (client.fetch(ApiRequest::get("acl/replication").with("explain", "true"))).await
     }
 
@@ -62,7 +62,7 @@ async fn confirm(args: &ReplicationConfirmArgs, ui: &mut Ui<'_>) -> CommandResul
 }
 
 async fn status(args: &ReplicationStatusArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let status = Status::fetch(&mut ui.client(&args.client)?).await;
+    let status = Status::fetch(&ui.client(&args.client)?).await;
     let status =
         status.map_err(|error| CommandError(format!("Error reading the replication status: {error}")))?;
     if args.format == OutputFormat::Json {

@@ -22,20 +22,20 @@ pub(super) async fn run(command: RoleCommand, ui: &mut Ui<'_>) -> CommandResult 
 }
 
 async fn create(args: RoleCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.client(&args.output.client)?;
+    let client = ui.client(&args.output.client)?;
     let mut row = fields([("Name", Some(args.name)), ("Description", args.description)]);
-    let grants = policy_and_role_flags::from_args(&args.grants, &RolesArgs::default(), &mut client).await?;
+    let grants = policy_and_role_flags::from_args(&args.grants, &RolesArgs::default(), &client).await?;
     let templates = templated_policy_flags::from_args(&args.templates)?;
     policy_and_role_flags::attach_to_new(&KIND, &mut row, grants, templates)?;
-    let written = KIND.create(row, &mut client).await?;
+    let written = KIND.create(row, &client).await?;
     output::print_object(&KIND, &written, &args.output, ui)
 }
 
 async fn update(args: RoleUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let templates = TemplateUpdate::from_args(args.templates)?;
-    let mut client = ui.client(&args.output.client)?;
-    let grants = policy_and_role_flags::from_args(&args.grants, &RolesArgs::default(), &mut client).await?;
-    let mut row = KIND.find(&args.target, &mut client).await?;
+    let client = ui.client(&args.output.client)?;
+    let grants = policy_and_role_flags::from_args(&args.grants, &RolesArgs::default(), &client).await?;
+    let mut row = KIND.find(&args.target, &client).await?;
     if args.no_merge == Some(true) {
         clear_fields(&mut row);
     }
@@ -45,6 +45,6 @@ async fn update(args: RoleUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
         policy_and_role_flags::add(&mut row, field, new);
     }
     templates.apply(&mut row);
-    let written = KIND.update(row, &mut client).await?;
+    let written = KIND.update(row, &client).await?;
     output::print_object(&KIND, &written, &args.output, ui)
 }

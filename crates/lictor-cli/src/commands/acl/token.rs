@@ -37,9 +37,9 @@ pub(super) async fn run(command: TokenCommand, ui: &mut Ui<'_>) -> CommandResult
         TokenCommand::Clone(args) => clone(args, ui).await,
         TokenCommand::Create(args) => create(*args, ui).await,
         TokenCommand::Delete(args) => {
-            let mut client = ui.client(&args.client)?;
-            let id = required_id(&args.target, &mut client).await?;
-            KIND.delete_id(&id, &mut client, ui).await
+            let client = ui.client(&args.client)?;
+            let id = required_id(&args.target, &client).await?;
+            KIND.delete_id(&id, &client, ui).await
         }
         TokenCommand::List(args) => KIND.list(&args, ui).await,
         TokenCommand::Read(args) => read(&args, ui).await,
@@ -47,7 +47,7 @@ pub(super) async fn run(command: TokenCommand, ui: &mut Ui<'_>) -> CommandResult
     }
 }
 
-async fn required_id(selector: &TokenIdArgs, client: &mut Client) -> Result<String, CommandError> {
+async fn required_id(selector: &TokenIdArgs, client: &Client) -> Result<String, CommandError> {
     match selector.id.as_str() {
         "" => Err(CommandError("Must specify the -id parameter".to_owned())),
         id => resolve_id(id, client).await,
@@ -55,7 +55,7 @@ async fn required_id(selector: &TokenIdArgs, client: &mut Client) -> Result<Stri
 }
 
 /// Resolves an ID prefix, or the alias `anonymous`, to a full accessor ID.
-pub(super) async fn resolve_id(id: &str, client: &mut Client) -> Result<String, CommandError> {
+pub(super) async fn resolve_id(id: &str, client: &Client) -> Result<String, CommandError> {
     match id {
         id if id == ANONYMOUS.0 => Ok(ANONYMOUS.1.to_owned()),
         id => KIND.resolve_id(id, client).await,
@@ -63,7 +63,7 @@ pub(super) async fn resolve_id(id: &str, client: &mut Client) -> Result<String, 
 }
 
 /// Fetches a token as a JSON object.
-async fn fetch(id: &str, expanded: bool, client: &mut Client) -> Result<Map<String, Value>, CommandError> {
+async fn fetch(id: &str, expanded: bool, client: &Client) -> Result<Map<String, Value>, CommandError> {
     let path = format!("acl/token/{id}");
     let row = client
         .fetch(ApiRequest::get(&path).with_optional("expanded", expanded.then_some("true")))
@@ -72,18 +72,18 @@ async fn fetch(id: &str, expanded: bool, client: &mut Client) -> Result<Map<Stri
 }
 
 async fn read(args: &TokenReadArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.client(&args.output.client)?;
+    let client = ui.client(&args.output.client)?;
     let mut id = match args.own {
         Some(true) => "self".to_owned(),
-        _ => required_id(&args.target, &mut client).await?,
+        _ => required_id(&args.target, &client).await?,
     };
     let expanded = args.expanded == Some(true);
     if expanded && id == "self" {
         // The server expands a token only when it is requested by accessor ID, so look up the ID of `self`
         // first.
-        id = KIND.id_of(&fetch(&id, false, &mut client).await?).to_owned();
+        id = KIND.id_of(&fetch(&id, false, &client).await?).to_owned();
     }
-    let row = Value::Object(fetch(&id, expanded, &mut client).await?);
+    let row = Value::Object(fetch(&id, expanded, &client).await?);
     if expanded {
         output::print_expanded_token(&KIND, &row, &args.output, ui)
     } else {
@@ -92,11 +92,8 @@ async fn read(args: &TokenReadArgs, ui: &mut Ui<'_>) -> CommandResult {
 }
 
 async fn clone(args: TokenCloneArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.client(&args.output.client)?;
-    let path = format!(
-        "acl/token/{}/clone",
-        required_id(&args.target, &mut client).await?
-    );
+    let client = ui.client(&args.output.client)?;
+    let path = format!("acl/token/{}/clone", required_id(&args.target, &client).await?);
     let body = Value::Object(fields([("Description", args.description)]));
     let response = client.send(ApiRequest::put(&path, body.to_string())).await;
     let row = response.and_then(|response| response.json());
@@ -105,7 +102,7 @@ async fn clone(args: TokenCloneArgs, ui: &mut Ui<'_>) -> CommandResult {
 }
 
 async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.client(&args.output.client)?;
+    let client = ui.client(&args.output.client)?;
     let secret = args
         .secret
         .as_deref()
@@ -126,10 +123,10 @@ async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
     if args.local == Some(true) {
         row.insert("Local".to_owned(), true.into());
     }
-    let grants = policy_and_role_flags::from_args(&args.grants, &args.roles, &mut client).await?;
+    let grants = policy_and_role_flags::from_args(&args.grants, &args.roles, &client).await?;
     let templates = templated_policy_flags::from_args(&args.templates)?;
     policy_and_role_flags::attach_to_new(&KIND, &mut row, grants, templates)?;
-    let mut written = KIND.create(row, &mut client).await?;
+    let mut written = KIND.create(row, &client).await?;
     // A job that reads the secret from a file would otherwise write it to its log.
     if let Some(secret) = written.get_mut("SecretID").filter(|_| is_secret_hidden) {
         *secret = "<hidden>".into();
@@ -139,12 +136,12 @@ async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
 
 async fn update(args: TokenUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let templates = TemplateUpdate::from_args(args.templates)?;
-    let mut client = ui.client(&args.output.client)?;
-    let id = required_id(&args.target, &mut client).await?;
-    let grants = policy_and_role_flags::from_args(&args.grants, &args.roles, &mut client).await?;
+    let client = ui.client(&args.output.client)?;
+    let id = required_id(&args.target, &client).await?;
+    let grants = policy_and_role_flags::from_args(&args.grants, &args.roles, &client).await?;
     let (appended, appended_roles) = args.append.into_parts();
-    let appended = policy_and_role_flags::from_args(&appended, &appended_roles, &mut client).await?;
-    let mut row = fetch(&id, false, &mut client).await?;
+    let appended = policy_and_role_flags::from_args(&appended, &appended_roles, &client).await?;
+    let mut row = fetch(&id, false, &client).await?;
     row.extend(fields([("Description", args.description)]));
     let merge = [
         args.merge_policies,
@@ -160,6 +157,6 @@ async fn update(args: TokenUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
         policy_and_role_flags::add(&mut row, field, appended);
     }
     templates.apply(&mut row);
-    let written = KIND.update(row, &mut client).await?;
+    let written = KIND.update(row, &client).await?;
     output::print_object(&KIND, &written, &args.output, ui)
 }

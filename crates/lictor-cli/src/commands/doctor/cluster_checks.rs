@@ -225,7 +225,7 @@ impl ClusterChecker {
     async fn send_if_permitted(
         &mut self,
         check_name: &'static str,
-        request: ApiRequest<'_>,
+        request: ApiRequest,
     ) -> Result<Option<ApiResponse>, CommandError> {
         match self.client.send(request).await {
             Ok(response) => Ok(Some(response)),
@@ -258,7 +258,7 @@ impl ClusterChecker {
         };
         Some(format!(
             "The agent knows no leader, so writes fail and the remaining checks were skipped. It reports: {}.{failed}",
-            response.no_leader_advice?
+            response.header(crate::commands::NO_LEADER_HEADER)?
         ))
     }
 
@@ -280,7 +280,7 @@ impl ClusterChecker {
 
     /// Checks a secondary datacenter's copy of the ACLs. Returns whether it is not known to be current.
     async fn check_acl_replication(&mut self) -> bool {
-        let status = match replication::Status::fetch(&mut self.client).await {
+        let status = match replication::Status::fetch(&self.client).await {
             Ok(status) if status.enabled => status,
             Err(error @ ClientError::Status { status, .. }) if status.is_server_error() => {
                 self.findings.add(

@@ -29,7 +29,7 @@ pub(super) async fn run(args: DeleteArgs, ui: &mut Ui<'_>) -> CommandResult {
         return usage_error("Cannot specify -nohistory without -recurse!");
     }
 
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     if key.is_empty() && ui.input_is_terminal && !confirm_deleting_all(&client, ui)? {
         return Err(CommandError::error(
             "Did not delete any key, because the answer was not yes",

@@ -39,7 +39,7 @@ pub(super) async fn run(args: &DuArgs, ui: &mut Ui<'_>) -> CommandResult {
         rows.push(row("Total", &total));
         print_table(ui, &rows)?;
     }
-    warn_about_acls(&mut reader.client, acls, ui).await
+    warn_about_acls(&reader.client, acls, ui).await
 }
 
 fn row(label: &str, usage: &Usage) -> [String; 4] {

@@ -17,7 +17,7 @@ pub(super) async fn run(args: GetArgs, ui: &mut Ui<'_>) -> CommandResult {
     if key.is_empty() && !keys_only && !recursive {
         return Err(missing_key());
     }
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let path = format!("kv/{key}");
     let request = ApiRequest::get(&path);
     let detailed = args.detailed.unwrap_or(false);
@@ -35,7 +35,7 @@ pub(super) async fn run(args: GetArgs, ui: &mut Ui<'_>) -> CommandResult {
         .with_optional("explain", ((is_json || detailed) && has_entries).then_some(""))
         .with_optional("novalue", (is_json && lists_details).then_some(""));
     let response = match args.at {
-        Some(index) => history::read(&mut client, request.with("at", index.to_string())).await?,
+        Some(index) => history::read(&client, request.with("at", index.to_string())).await?,
         None => client.send(request).await.map_err(query_failed)?,
     };
     if is_json {
@@ -75,16 +75,16 @@ struct EntryPrinter {
 }
 
 impl EntryPrinter {
-    fn value(&self, entry: &KvEntry) -> Result<Vec<u8>, CommandError> {
+    fn value(&self, entry: &KvEntry) -> Vec<u8> {
         if self.base64 {
-            Ok(entry.base64().as_bytes().to_vec())
+            entry.base64().into_bytes()
         } else {
-            entry.bytes().map_err(|error| CommandError(error.to_string()))
+            entry.value.to_vec()
         }
     }
 
     fn print_entry(&self, entry: &KvEntry, ui: &mut Ui<'_>) -> CommandResult {
-        let value = self.value(entry)?;
+        let value = self.value(entry);
         if self.detailed {
             print_details(entry, Some(&value), ui)?;
         } else {
@@ -96,7 +96,7 @@ impl EntryPrinter {
 
     fn print_entries(&self, entries: &[KvEntry], ui: &mut Ui<'_>) -> CommandResult {
         for (position, entry) in entries.iter().enumerate() {
-            let value = self.value(entry)?;
+            let value = self.value(entry);
             if self.detailed {
                 if position > 0 {
                     ui.line("")?;
@@ -116,11 +116,7 @@ impl EntryPrinter {
 const LABEL_WIDTH: usize = 17;
 
 fn print_details(entry: &KvEntry, value: Option<&Vec<u8>>, ui: &mut Ui<'_>) -> io::Result<()> {
-    let session = if entry.session.is_empty() {
-        "-"
-    } else {
-        &entry.session
-    };
+    let session = entry.session.as_deref().unwrap_or("-");
     for (name, field) in [
         ("CreateIndex", &entry.create_index.to_string()),
         ("Flags", &entry.flags.to_string()),

@@ -46,11 +46,11 @@ pub(super) async fn run(args: HistoryArgs, ui: &mut Ui<'_>) -> CommandResult {
     if key.is_empty() && !lists_deleted {
         return Err(missing_key());
     }
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     if lists_deleted {
-        print_deleted_keys(&mut client, key, limit, args.format, ui).await
+        print_deleted_keys(&client, key, limit, args.format, ui).await
     } else {
-        print_versions(&mut client, key, limit, args.format, ui).await
+        print_versions(&client, key, limit, args.format, ui).await
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn run(args: HistoryArgs, ui: &mut Ui<'_>) -> CommandResult {
 ///
 /// Fails if the server does not support history. Such a server ignores the parameter and returns the current
 /// state, which must not pass for an earlier one.
-pub(super) async fn read(client: &mut Client, request: ApiRequest<'_>) -> Result<ApiResponse, CommandError> {
+pub(super) async fn read(client: &Client, request: ApiRequest) -> Result<ApiResponse, CommandError> {
     match client.send(request).await {
         Ok(response) if response.history_floor.is_some() => Ok(response),
         Ok(_) => Err(CommandError::error(
@@ -83,7 +83,7 @@ pub(super) fn elements<T: DeserializeOwned>(response: &ApiResponse) -> Result<Ve
 }
 
 async fn print_versions(
-    client: &mut Client,
+    client: &Client,
     key: &str,
     limit: usize,
     format: OutputFormat,
@@ -163,7 +163,7 @@ fn preview(base64: &str) -> String {
 
 /// Prints the first `limit` deleted keys. Reads all of them, to find the most recent deletion.
 async fn print_deleted_keys(
-    client: &mut Client,
+    client: &Client,
     prefix: &str,
     limit: usize,
     format: OutputFormat,

@@ -58,7 +58,7 @@ impl TryFrom<Map<String, Value>> for ExportedEntry {
 
 pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
     let prefix = strip_leading_slash(optional_argument(&args.prefix)?.unwrap_or_default());
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let spinner = progress_bar(ui, None, "waiting for the server to send the keys to export");
     let path = format!("kv/{prefix}");
     let stream = client
@@ -89,7 +89,7 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
                     first_expiring.get_or_insert_with(|| entry.key.clone());
                 }
                 let exported = ExportedEntry {
-                    value: Some(entry.value.unwrap_or_default()),
+                    value: Some(entry.base64()),
                     key: entry.key,
                     flags: entry.flags,
                 };
@@ -117,7 +117,7 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
         is_default_deny: stream.is_default_allow == Some(false),
         is_outage: false,
     };
-    warn_about_acls(&mut client, acl_headers, ui).await
+    warn_about_acls(&client, acl_headers, ui).await
 }
 
 /// The data to import. It is read twice, so that nothing is imported from a malformed or truncated file.
@@ -216,7 +216,7 @@ pub(super) async fn import(args: ImportArgs, ui: &mut Ui<'_>) -> CommandResult {
     }
     let mut entries = EntryReader::new(&mut *data)?;
     while entries.next()?.is_some() {}
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let bar = progress_bar(ui, Some(entries.count), "keys");
     let mut entries = EntryReader::new(&mut *data)?;
     while let Some(entry) = entries.next()? {

@@ -7,7 +7,6 @@ use lictor_proto::go_compat;
 use super::{CommandError, CommandResult, Ui, missing_key};
 use crate::args::kv::PutArgs;
 use crate::args::units::format_duration;
-use crate::commands::lock::explain_refusal;
 use crate::commands::session::endings;
 
 /// The kind of write that `kv put` performs. If several of `-cas`, `-acquire` and `-release` are set, the
@@ -54,7 +53,7 @@ pub(super) async fn run(args: PutArgs, ui: &mut Ui<'_>) -> CommandResult {
         (false, false, false) => PutMode::Plain,
     };
 
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let path = format!("kv/{key}");
     let mut request = ApiRequest::put(&path, value).with_optional("ttl", args.ttl.map(format_duration));
     if args.flags != 0 {
@@ -73,7 +72,7 @@ pub(super) async fn run(args: PutArgs, ui: &mut Ui<'_>) -> CommandResult {
             if !error.0.contains("invalid session") {
                 return Err(error);
             }
-            return Err(error.because(endings::find_reason(&mut client, &args.session).await));
+            return Err(error.because(endings::find_reason(&client, &args.session).await));
         }
     };
     let succeeded = response.is_true();
@@ -83,7 +82,7 @@ pub(super) async fn run(args: PutArgs, ui: &mut Ui<'_>) -> CommandResult {
         (PutMode::Cas | PutMode::Plain, true) => ui.line(format_args!("Success! Data written to: {key}"))?,
         (mode, false) => {
             let error = rejection_error(&mode, key, args.modify_index);
-            return Err(error.because(response.refusal.as_deref().map(explain_refusal)));
+            return Err(error.because(response.explain_refusal()));
         }
     }
     Ok(())

@@ -47,7 +47,7 @@ async fn set(args: RetentionSetArgs, ui: &mut Ui<'_>) -> CommandResult {
 
 async fn list(args: RetentionListArgs, ui: &mut Ui<'_>) -> CommandResult {
     let path = path(&args.prefix.unwrap_or_default());
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let rules: Value = client.fetch(ApiRequest::get(&path)).await.map_err(query_failed)?;
     if args.format == OutputFormat::Json {
         return print_json(ui, &rules);

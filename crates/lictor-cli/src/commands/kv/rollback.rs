@@ -27,12 +27,12 @@ pub(super) async fn run(mut args: RollbackArgs, ui: &mut Ui<'_>) -> CommandResul
     }
     // A stale read could miss the very write that is to be undone.
     args.client.stale = None;
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let mut comparison = if is_recursive {
-        warn_if_anonymous(&mut client, ui).await?;
-        Comparison::of_prefix(&mut client, key, args.to).await?
+        warn_if_anonymous(&client, ui).await?;
+        Comparison::of_prefix(&client, key, args.to).await?
     } else {
-        Comparison::of_key(&mut client, key, args.to).await?
+        Comparison::of_key(&client, key, args.to).await?
     };
     if comparison.is_empty() {
         ui.warn(format_args!(
@@ -46,7 +46,7 @@ pub(super) async fn run(mut args: RollbackArgs, ui: &mut Ui<'_>) -> CommandResul
         )?;
     }
     let mut plan = Plan::new(is_dry_run);
-    let is_complete = fill_plan(&mut plan, &mut comparison, &mut client, is_dry_run, ui).await?;
+    let is_complete = fill_plan(&mut plan, &mut comparison, &client, is_dry_run, ui).await?;
     if !is_complete && args.partial != Some(true) {
         return Err(CommandError::error(
             "Some keys cannot be rolled back, so nothing was written. Use -partial to roll back the other keys.",
@@ -76,7 +76,7 @@ pub(super) async fn run(mut args: RollbackArgs, ui: &mut Ui<'_>) -> CommandResul
             "Dry run: the rollback would restore {restored} and delete {deleted}. Nothing was written."
         ))?);
     }
-    plan.apply(&mut client, ui).await?;
+    plan.apply(&client, ui).await?;
     ui.line(format_args!(
         "Success! Rolled back to index {to}{outcome}: restored {restored} and deleted {deleted}."
     ))?;
@@ -87,7 +87,7 @@ pub(super) async fn run(mut args: RollbackArgs, ui: &mut Ui<'_>) -> CommandResul
 async fn fill_plan(
     plan: &mut Plan,
     comparison: &mut Comparison,
-    client: &mut Client,
+    client: &Client,
     is_dry_run: bool,
     ui: &mut Ui<'_>,
 ) -> Result<bool, CommandError> {
@@ -111,7 +111,7 @@ async fn fill_plan(
             dry_run_output::print(&difference, &mut ui.out)?;
         }
         if let Difference::Deleted(target) | Difference::Modified { target, .. } = &difference
-            && !target.session.is_empty()
+            && target.session.is_some()
         {
             ui.warn(format_args!(
                 "Warning: {} was locked at the target index. A rollback does not restore the lock.",
@@ -142,7 +142,7 @@ async fn fill_plan(
 
 /// Warns if ACLs are enabled and the client has no token. The server does not tell such a client that it omitted
 /// keys from a list.
-async fn warn_if_anonymous(client: &mut Client, ui: &mut Ui<'_>) -> CommandResult {
+async fn warn_if_anonymous(client: &Client, ui: &mut Ui<'_>) -> CommandResult {
     if is_anonymous(client).await {
         ui.warn(
             "Warning: Without a valid ACL token, the rollback cannot detect keys that ACLs hide, and leaves \

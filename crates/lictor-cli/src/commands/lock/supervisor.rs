@@ -8,6 +8,7 @@ use std::io;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use lictor_client::Loss;
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -40,8 +41,8 @@ pub(super) struct JobEnd {
     pub(super) status: ExitStatus,
     /// Whether the lock was lost or a signal arrived. The status then does not count as a failure.
     pub(super) was_terminated: bool,
-    /// Whether the lock was lost.
-    pub(super) was_lost: bool,
+    /// Why the lock was lost, if it was.
+    pub(super) loss: Option<Loss>,
 }
 
 /// Waits until the child exits, `lost` completes, or a shutdown signal arrives. Returns only after the child's
@@ -49,17 +50,17 @@ pub(super) struct JobEnd {
 pub(super) async fn supervise(
     mut job: Job,
     signals: JobSignals,
-    lost: impl Future<Output = ()>,
+    lost: impl Future<Output = Loss>,
     messages: mpsc::Sender<Message>,
 ) -> io::Result<JobEnd> {
     let step = |text: &str| drop(messages.try_send(Message::Step(text.to_owned())));
-    let mut was_lost = false;
+    let mut loss = None;
     let shutdown = tokio::select! {
         // Ctrl-C reaches the job too. Its exit then counts as a shutdown.
         biased;
-        () = lost => {
+        cause = lost => {
             step("Lock lost, killing child");
-            was_lost = true;
+            loss = Some(cause);
             Some(Shutdown::TERMINATE)
         }
         shutdown = next_shutdown(&signals, &messages) => {
@@ -78,7 +79,7 @@ pub(super) async fn supervise(
     Ok(JobEnd {
         status,
         was_terminated: shutdown.is_some(),
-        was_lost,
+        loss,
     })
 }
 

@@ -97,7 +97,7 @@ async fn get_config(args: &ReportArgs, ui: &mut Ui<'_>) -> CommandResult {
 
 /// Reads the autopilot configuration, applies the given flags, and writes it back with check-and-set.
 async fn set_config(args: SetConfigArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let found: Result<Map<String, Value>, _> = client.fetch(ApiRequest::get(CONFIG_PATH)).await;
     let mut settings =
         found.map_err(|error| CommandError(format!("Error querying Autopilot configuration: {error}")))?;
@@ -138,7 +138,7 @@ async fn set_config(args: SetConfigArgs, ui: &mut Ui<'_>) -> CommandResult {
 }
 
 async fn state(args: &ReportArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let failed = |error| CommandError(format!("Error querying Autopilot state: {error}"));
     let response = client.send(ApiRequest::get("operator/autopilot/state")).await;
     let response = response

@@ -39,7 +39,7 @@ pub(super) async fn run(command: RaftCommand, ui: &mut Ui<'_>) -> CommandResult 
 }
 
 async fn list_peers(args: &ReportArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let request = ApiRequest::get("operator/raft/configuration").with("explain", "");
     let configuration: Value = client.fetch(request).await.map_err(|error| {
         CommandError(format!(

@@ -41,7 +41,7 @@ async fn instances(args: &InstancesArgs, ui: &mut Ui<'_>) -> CommandResult {
         ));
     }
     let request = ApiRequest::get("operator/usage").with_flag("global", args.all_datacenters);
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let failed = |error| CommandError(format!("Error fetching usage information: {error}"));
     let mut usage: Value = client.fetch(request).await.map_err(failed)?;
     let all_datacenters = args.all_datacenters == Some(true);

@@ -26,7 +26,7 @@ struct ServerVersion {
 }
 
 pub(super) async fn run(args: &ReportArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let response = client.fetch(ApiRequest::get("operator/version")).await;
     let report: serde_json::Value = response.map_err(query_failed)?;
     if args.format == OutputFormat::Json {

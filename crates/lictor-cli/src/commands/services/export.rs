@@ -24,7 +24,7 @@ pub(super) async fn run(args: &ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
             "Missing the required -consumer-peers or -consumer-partitions flag".to_owned(),
         ));
     }
-    let mut client = ui.client(&args.client)?;
+    let client = ui.client(&args.client)?;
     let failed = |error| {
         CommandError(format!(
             "Error reading config entry exported-services/default: {error}"

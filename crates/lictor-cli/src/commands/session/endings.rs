@@ -1,30 +1,23 @@
 //! Fetches and formats the records of `GET /v1/session/ended`, with the reason for each ending.
 
-use lictor_client::{ApiRequest, Client};
+use lictor_client::{Client, Destroyer, SessionEnding};
+use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::{SUMMARY_FIELDS, format_field};
 use crate::commands::kv::printable;
 
 /// Fetches the reason why a session ended. Returns `None` if the request fails or the server has no record.
-pub(in crate::commands) async fn find_reason(client: &mut Client, id: &str) -> Option<String> {
-    find(client, id).await.as_ref().map(explain)
-}
-
-/// Fetches the record of a session's ending. Returns `None` if the request fails or the server has none.
-pub(in crate::commands) async fn find(client: &mut Client, id: &str) -> Option<Value> {
-    let request = ApiRequest::get("session/ended").with("session", id);
-    let endings: Vec<Value> = client.fetch(request).await.ok()?;
-    endings.into_iter().next()
+pub(in crate::commands) async fn find_reason(client: &Client, id: &str) -> Option<String> {
+    let ending = client.session_ending(id).await.ok()??;
+    Some(printable(&ending.to_string()).into_owned())
 }
 
 /// Explains an ending in one clause.
 pub(in crate::commands) fn explain(ending: &Value) -> String {
-    let (id, detail) = (format_field(ending, "ID"), format_field(ending, "Detail"));
-    match destroyer(ending) {
-        Some(destroyer) => format!("session {id} was destroyed by {destroyer}"),
-        None => format!("session {id} ended because {detail}"),
-    }
+    let text =
+        SessionEnding::deserialize(ending).map_or_else(|_| ending.to_string(), |ending| ending.to_string());
+    printable(&text).into_owned()
 }
 
 /// Returns one row for each field of an ending.
@@ -61,16 +54,8 @@ pub(super) fn table(endings: &[Value]) -> Vec<Vec<String>> {
 
 /// Describes the client that destroyed the session, if the token may know it.
 fn destroyer(ending: &Value) -> Option<String> {
-    let client = ending.get("DestroyedBy")?;
-    let mut parts = vec![format_field(client, "Address")];
-    parts.extend(
-        client["AccessorID"]
-            .as_str()
-            .map(|accessor| format!("with token {accessor}")),
-    );
-    let description = client["Description"].as_str().filter(|text| !text.is_empty());
-    parts.extend(description.map(|text| format!("({})", printable(text))));
-    Some(parts.join(" "))
+    let client = Destroyer::deserialize(ending.get("DestroyedBy")?).ok()?;
+    Some(printable(&client.to_string()).into_owned())
 }
 
 fn locks(ending: &Value) -> String {

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::pin::pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use lictor_client::{ApiRequest, Client};
+use lictor_client::{ApiRequest, Client, Guard, Lock, LockOptions, Wait};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -14,7 +14,7 @@ use super::settings::SnapshotAgentSettings;
 use super::storage::BackupId;
 use super::{CommandError, CommandResult, Ui};
 use crate::args::snapshot::SnapshotAgentArgs;
-use crate::commands::lock::HeldLock;
+use crate::commands::lock::{acquisition_failed, session_options};
 use crate::commands::signals::ShutdownSignals;
 
 /// Delay before retrying to acquire the lock after an error.
@@ -27,8 +27,8 @@ const LOG_STABLE_AFTER: Duration = Duration::from_secs(30);
 /// How long the backup log continues without the lock while the cluster is available. The agent may have to wait 45 s
 /// for its own lock. If another agent took it, that one starts its log meanwhile.
 const LOG_WITHOUT_LOCK: Duration = Duration::from_secs(60);
-/// Timeout for the request of the cluster's ID. It exceeds the time for which a server waits for a leader.
-const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for a small request. It exceeds the time for which a server waits for a leader.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Period after startup in which a failed snapshot makes the snapshot agent exit, because the cause is
 /// probably a misconfiguration. After this period, an agent that takes over the lock must survive transient
 /// errors.
@@ -84,19 +84,54 @@ pub(super) async fn run(args: SnapshotAgentArgs, ui: &mut Ui<'_>) -> CommandResu
         None => Ok(()),
     };
     if let Some(lock) = lock {
-        lock.release().await;
+        // The session expires if this fails.
+        let _ = lock.release().await;
     }
     result.and(closed)
 }
 
+/// Waits until this agent holds the lock on `key`. The lock outlasts any errors of its watch, such as those during a server's
+/// restart, for as long as its session is renewed.
+async fn acquire(client: &Client, key: &str) -> Result<Guard, CommandError> {
+    let options = LockOptions {
+        session: session_options(client, "Lictor snapshot agent".to_owned()),
+        confirmation: None,
+    };
+    let mut contender = Lock::new(client, key).with_options(options).contender();
+    loop {
+        match contender.wait(None).await {
+            Ok(Wait::Acquired(guard)) => return Ok(*guard),
+            Ok(Wait::TimedOut) => {}
+            Ok(Wait::Interrupted(error)) | Err(error) => return Err(acquisition_failed(error)),
+        }
+    }
+}
+
+/// Waits until the cluster responds to requests again, which requires a reachable server and a leader.
+async fn wait_for_server(client: &Client, session: &str) {
+    let request = ApiRequest::get(&format!("session/info/{session}"));
+    loop {
+        match tokio::time::timeout(REQUEST_TIMEOUT, client.send(request.clone())).await {
+            Ok(result)
+                if !result
+                    .as_ref()
+                    .is_err_and(lictor_client::ClientError::is_retryable) =>
+            {
+                return;
+            }
+            _ => sleep(LOG_RETRY_DELAY).await,
+        }
+    }
+}
+
 impl SnapshotAgent {
     /// Saves snapshots whenever it holds the lock, which it leaves in `held`. Returns only after a fatal error.
-    async fn run(&mut self, held: &mut Option<HeldLock>, ui: &mut Ui<'_>) -> CommandResult {
-        let (client, key) = (self.client.with_new_connection(), self.settings.lock_key.clone());
+    async fn run(&mut self, held: &mut Option<Guard>, ui: &mut Ui<'_>) -> CommandResult {
+        let (client, key) = (self.client.clone(), self.settings.lock_key.clone());
         loop {
             let mut log_ends = Instant::now() + LOG_WITHOUT_LOCK;
             let lock = loop {
-                let acquiring = HeldLock::acquire(&client, &key, "Lictor snapshot agent");
+                let acquiring = acquire(&client, &key);
                 match self.continue_log_during(acquiring, Some(log_ends), ui).await? {
                     Ok(lock) => break held.insert(lock),
                     Err(failure) if failure.0.contains("response code: 403") => return Err(failure),
@@ -111,10 +146,11 @@ impl SnapshotAgent {
             ui.flush_line("Lost the snapshot agent lock; waiting to reacquire it")?;
             // The server may still consider the session valid. Release the lock as soon as a server
             // responds, so that the next agent need not wait for the TTL.
-            if let Some(mut lock) = held.take() {
+            if let Some(lock) = held.take() {
                 let releasing = async {
-                    lock.wait_for_server().await;
-                    lock.release().await;
+                    wait_for_server(&client, lock.session_id()).await;
+                    // The session expires if this fails.
+                    let _ = lock.release().await;
                 };
                 self.continue_log_during(releasing, None, ui).await?;
             }
@@ -140,7 +176,7 @@ impl SnapshotAgent {
     }
 
     /// Saves snapshots periodically, and whenever a new backup log needs one. Returns when the lock is lost.
-    async fn save_until_lost(&mut self, lock: &HeldLock, ui: &mut Ui<'_>) -> CommandResult {
+    async fn save_until_lost(&mut self, lock: &Guard, ui: &mut Ui<'_>) -> CommandResult {
         let (mut occasion, mut due, mut last_warning) = (Occasion::Scheduled, Instant::now(), String::new());
         loop {
             let saved = self.save(occasion, ui).await;
@@ -177,7 +213,7 @@ impl SnapshotAgent {
     async fn wait(
         &mut self,
         due: Instant,
-        lock: &HeldLock,
+        lock: &Guard,
         ui: &mut Ui<'_>,
     ) -> Result<ControlFlow<(), Occasion>, CommandError> {
         let since = Instant::now();
@@ -186,7 +222,7 @@ impl SnapshotAgent {
             let delay = LOG_RETRY_DELAY * (1 << self.log_restarts.saturating_sub(QUICK_LOG_RESTARTS).min(16));
             let failure = tokio::select! {
                 biased;
-                () = lock.lost() => return Ok(ControlFlow::Break(())),
+                _ = lock.lost() => return Ok(ControlFlow::Break(())),
                 () = sleep_until(due) => return Ok(ControlFlow::Continue(Occasion::Scheduled)),
                 () = sleep(delay), if needs_log => return Ok(ControlFlow::Continue(Occasion::NewLog)),
                 failure = stream_log(&mut self.log, Some(ui)) => failure,
@@ -205,7 +241,7 @@ impl SnapshotAgent {
     /// Saves one snapshot and deletes those beyond the retention limit.
     async fn save(&mut self, occasion: Occasion, ui: &mut Ui<'_>) -> CommandResult {
         self.settings.target.create_directory()?;
-        let cluster_id = cluster_id(&mut self.client).await?;
+        let cluster_id = cluster_id(&self.client).await?;
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let id = BackupId::new(since_epoch.as_nanos(), &cluster_id);
         let mut log = match &mut self.log {
@@ -218,7 +254,7 @@ impl SnapshotAgent {
             Occasion::NewLog => self.log_restarts += 1,
         }
         let saved = {
-            let mut saving = pin!(self.settings.target.save(&id, &mut self.client, ui));
+            let mut saving = pin!(self.settings.target.save(&id, &self.client, ui));
             tokio::select! {
                 saved = &mut saving => saved,
                 log_error = stream_log(&mut self.log, None) => {
@@ -256,13 +292,9 @@ impl SnapshotAgent {
 }
 
 /// Returns the ID of the cluster, or an empty string if the server has no such endpoint.
-async fn cluster_id(client: &mut Client) -> Result<String, CommandError> {
+async fn cluster_id(client: &Client) -> Result<String, CommandError> {
     let failed = |reason: &dyn std::fmt::Display| CommandError(format!("Error saving snapshot: {reason}"));
-    let response = timeout(
-        CLUSTER_ID_TIMEOUT,
-        client.send(ApiRequest::get("operator/backup")),
-    )
-    .await;
+    let response = timeout(REQUEST_TIMEOUT, client.send(ApiRequest::get("operator/backup"))).await;
     let response = response.map_err(|_| failed(&"the server does not respond"))?;
     let cluster: Value = response
         .map_err(|error| failed(&error))?

@@ -122,9 +122,9 @@ struct Segment {
 impl BackupLogWriter {
     pub(super) fn new(client: &Client, target: &SnapshotDestination) -> Self {
         let (restorable_ms, reports) = watch::channel(0);
-        tokio::spawn(send_reports(client.with_new_connection(), reports));
+        tokio::spawn(send_reports(client.clone(), reports));
         Self {
-            client: client.with_new_connection(),
+            client: client.clone(),
             storage: target.storage.with_new_connection(),
             scratch: target.scratch.clone(),
             cluster_id: String::new(),
@@ -490,7 +490,7 @@ impl Segment {
 }
 
 /// Tells the cluster how far the log is stored, until the writer is dropped.
-async fn send_reports(mut client: Client, mut restorable_ms: watch::Receiver<u64>) {
+async fn send_reports(client: Client, mut restorable_ms: watch::Receiver<u64>) {
     while restorable_ms.changed().await.is_ok() {
         let report = json!({"RestorableUntilMs": *restorable_ms.borrow_and_update()}).to_string();
         // A lost report only lets the metric grow until the next one.

@@ -126,7 +126,7 @@ impl SnapshotDestination {
     pub(super) async fn save(
         &mut self,
         id: &BackupId,
-        client: &mut Client,
+        client: &Client,
         ui: &Ui<'_>,
     ) -> Result<(String, u64), CommandError> {
         let name = format!("{id}.snap");

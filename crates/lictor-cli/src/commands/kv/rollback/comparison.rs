@@ -26,9 +26,8 @@ impl Difference {
             (None, None) => None,
             (Some(target), None) => Some(Self::Deleted(target)),
             (None, Some(current)) => Some(Self::Created(current)),
-            (Some(target), Some(current)) => (target.flags != current.flags
-                || target.base64() != current.base64())
-            .then_some(Self::Modified { target, current }),
+            (Some(target), Some(current)) => (target.flags != current.flags || target.value != current.value)
+                .then_some(Self::Modified { target, current }),
         }
     }
 
@@ -51,9 +50,7 @@ impl Difference {
     pub(super) fn lock_holder(&self) -> Option<&str> {
         match self {
             Self::Deleted(_) => None,
-            Self::Created(current) | Self::Modified { current, .. } => {
-                Some(&*current.session).filter(|session| !session.is_empty())
-            }
+            Self::Created(current) | Self::Modified { current, .. } => current.session.as_deref(),
         }
     }
 }
@@ -66,11 +63,7 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    pub(super) async fn of_key(
-        client: &mut Client,
-        key: &str,
-        target_index: u64,
-    ) -> Result<Self, CommandError> {
+    pub(super) async fn of_key(client: &Client, key: &str, target_index: u64) -> Result<Self, CommandError> {
         let path = format!("kv/{key}");
         let request = || ApiRequest::get(&path).with("explain", "");
         let target = history::read(client, request().with("at", target_index.to_string())).await?;
@@ -89,7 +82,7 @@ impl Comparison {
     /// Reads the current keys at one fixed index too. A write that commits between two pages then fails the
     /// check-and-set, instead of being rolled back with the older ones.
     pub(super) async fn of_prefix(
-        client: &mut Client,
+        client: &Client,
         prefix: &str,
         target_index: u64,
     ) -> Result<Self, CommandError> {
@@ -113,7 +106,7 @@ impl Comparison {
     }
 
     /// Returns the next difference, in the order of the keys.
-    pub(super) async fn next(&mut self, client: &mut Client) -> Result<Option<Difference>, CommandError> {
+    pub(super) async fn next(&mut self, client: &Client) -> Result<Option<Difference>, CommandError> {
         loop {
             self.target.refill(client).await?;
             self.current.refill(client).await?;
@@ -150,7 +143,7 @@ impl Comparison {
 
 /// Returns the index of the last write or delete of any key, which is the index of a key that does not exist. The
 /// index of the prefix itself would not do: it can predate a delete whose tombstone has been garbage collected.
-async fn latest_write_index(client: &mut Client, prefix: &str) -> Result<u64, CommandError> {
+async fn latest_write_index(client: &Client, prefix: &str) -> Result<u64, CommandError> {
     let path = format!("kv/{prefix}{}", uuid::Uuid::new_v4());
     match client.send(ApiRequest::get(&path)).await {
         Ok(response) => response
@@ -182,7 +175,7 @@ struct Listing {
 
 impl Listing {
     /// Reads pages until there is an entry or the list has ended.
-    async fn refill(&mut self, client: &mut Client) -> CommandResult {
+    async fn refill(&mut self, client: &Client) -> CommandResult {
         while self.entries.is_empty() && !self.is_last_page {
             let request = ApiRequest::get(&self.path)
                 .with("recurse", "")

@@ -3,13 +3,12 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use lictor_client::KvEntry;
 use similar::algorithms::{Capture, Compact, Replace, myers};
 use similar::group_diff_ops;
 
 use super::comparison::Difference;
+use crate::commands::CommandResult;
 use crate::commands::kv::{count, printable};
-use crate::commands::{CommandError, CommandResult};
 
 /// Time after which the diff of one value stops looking for the fewest changes. The result is still correct.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
@@ -28,11 +27,8 @@ pub(super) fn print(difference: &Difference, out: &mut impl Write) -> CommandRes
     if target.is_some() && old_flags != new_flags {
         writeln!(out, "  flags: {old_flags} -> {new_flags}")?;
     }
-    let value = |entry: Option<&KvEntry>| {
-        let bytes = entry.map(KvEntry::bytes).transpose();
-        bytes.map(Option::unwrap_or_default).map_err(CommandError::error)
-    };
-    print_values(&value(current)?, &value(target)?, out)
+    let [old, new] = [current, target].map(|entry| entry.map_or(&[][..], |entry| &entry.value));
+    print_values(old, new, out)
 }
 
 fn print_values(old: &[u8], new: &[u8], out: &mut impl Write) -> CommandResult {

@@ -51,7 +51,11 @@ impl From<Difference> for Operation {
             Difference::Modified { target, current } => (Verb::Cas, current.modify_index, target),
             Difference::Created(current) => (Verb::DeleteCas, current.modify_index, current),
         };
-        let value = entry.value.filter(|_| verb == Verb::Cas).unwrap_or_default();
+        let value = if verb == Verb::Cas {
+            entry.base64()
+        } else {
+            String::new()
+        };
         let kv = KvOperation {
             verb,
             key: entry.key,
@@ -132,7 +136,7 @@ impl Plan {
     }
 
     /// Sends the requests in the order of their keys, and stops at the first one that fails.
-    pub(super) async fn apply(self, client: &mut Client, ui: &mut Ui<'_>) -> CommandResult {
+    pub(super) async fn apply(self, client: &Client, ui: &mut Ui<'_>) -> CommandResult {
         let Some(mut file) = self.file else { return Ok(()) };
         file.rewind().map_err(file_failed)?;
         let mut progress = Progress {
@@ -191,7 +195,7 @@ impl Progress {
 /// Sends `operations` as one request, or as several if the server's limits are lower than the defaults.
 async fn send_all(
     mut operations: &[Operation],
-    client: &mut Client,
+    client: &Client,
     progress: &mut Progress,
     ui: &mut Ui<'_>,
 ) -> CommandResult {
@@ -243,7 +247,7 @@ struct TxnError {
 
 /// Sends one atomic request. A single value that is too large for a transaction, which encodes it in Base64, is
 /// written with a plain check-and-set.
-async fn send(batch: &[Operation], client: &mut Client) -> Result<(), Failure> {
+async fn send(batch: &[Operation], client: &Client) -> Result<(), Failure> {
     let body = serde_json::to_vec(batch).map_err(invalid)?;
     let single_write = match batch {
         [Operation { kv }] if kv.verb == Verb::Cas => Some(kv),
@@ -268,7 +272,7 @@ async fn send(batch: &[Operation], client: &mut Client) -> Result<(), Failure> {
     }
 }
 
-async fn put(write: &KvOperation, client: &mut Client) -> Result<(), Failure> {
+async fn put(write: &KvOperation, client: &Client) -> Result<(), Failure> {
     let path = format!("kv/{}", write.key);
     let request = ApiRequest::put(&path, STANDARD.decode(&write.value).map_err(invalid)?)
         .with("cas", write.index.to_string())
@@ -310,13 +314,12 @@ mod tests {
 
     use super::*;
 
-    /// Returns the number of operations and the body size of each request for values of these Base64 lengths.
-    fn requests(value_lens: &[usize]) -> Vec<(usize, usize)> {
+    /// Returns the number of operations and the body size of each request for keys that are longer by these lengths.
+    fn requests(extra_lens: &[usize]) -> Vec<(usize, usize)> {
         let mut plan = Plan::new(false);
-        for len in value_lens {
+        for len in extra_lens {
             let entry = KvEntry {
-                key: "a\nb".to_owned(),
-                value: Some("A".repeat(*len)),
+                key: format!("a\nb{}", "A".repeat(*len)),
                 ..KvEntry::default()
             };
             plan.push(Difference::Deleted(entry))

@@ -1,0 +1,178 @@
+//! Waits for a lock through outages.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::claim::{Attempt, Claim, Recipe, until};
+use super::{Cleanup, Guard, LockError};
+use crate::Loss;
+use crate::session::{RELEASE_TIMEOUT, RETRY_INTERVAL};
+
+/// Time after the end of a wait that a request in flight gets to complete.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A client's wait for a lock, in steps. Most programs call [`Lock::acquire`](super::Lock::acquire) instead.
+///
+/// Dropping it gives up the wait, as [`Self::withdraw`] does.
+#[derive(Debug)]
+pub struct Contender {
+    claim: Claim,
+    obstacle: Option<String>,
+    /// Whether the last step has failed, so that the next one must pause first.
+    is_interrupted: bool,
+}
+
+/// The result of [`Contender::wait`].
+#[derive(Debug)]
+pub enum Wait {
+    /// The lock is held.
+    Acquired(Box<Guard>),
+    /// The lock was still unavailable at the deadline.
+    TimedOut,
+    /// This error has interrupted the wait, and the caller should resume it. A lost session is replaced.
+    Interrupted(LockError),
+}
+
+impl Contender {
+    pub(super) fn new(recipe: Recipe) -> Self {
+        Self {
+            claim: Claim {
+                recipe,
+                session: None,
+            },
+            obstacle: None,
+            is_interrupted: false,
+        }
+    }
+
+    /// Waits for the lock until `deadline`. A free lock is acquired even after that, so a request that is in flight gets up to 10
+    /// seconds more. If this future is cancelled, the lock may be held until the contender is dropped or withdrawn.
+    ///
+    /// # Errors
+    ///
+    /// Returns any error until the lock has been found unavailable once. After that, a transient error only interrupts the wait.
+    pub async fn wait(&mut self, deadline: Option<Instant>) -> Result<Wait, LockError> {
+        if std::mem::take(&mut self.is_interrupted) && until(deadline, sleep(RETRY_INTERVAL)).await.is_none()
+        {
+            return Ok(Wait::TimedOut);
+        }
+        let last_deadline = deadline.and_then(|deadline| deadline.checked_add(ATTEMPT_TIMEOUT));
+        let error = match until(last_deadline, self.attempt(deadline)).await {
+            Some(Ok(Some(guard))) => return Ok(Wait::Acquired(Box::new(guard))),
+            None | Some(Ok(None)) => return Ok(Wait::TimedOut),
+            Some(Err(error)) => error,
+        };
+        self.is_interrupted = true;
+        if can_resume(&error) && self.obstacle.is_some() {
+            return Ok(Wait::Interrupted(error));
+        }
+        Err(error)
+    }
+
+    /// Returns why the lock was last unavailable, as a clause.
+    pub fn obstacle(&self) -> Option<&str> {
+        self.obstacle.as_deref()
+    }
+
+    /// Returns whether the contender has a session, which [`Self::withdraw`] would end.
+    pub fn has_session(&self) -> bool {
+        self.claim.session.is_some()
+    }
+
+    /// Releases the lock in case a cancelled request has acquired it, and destroys the session.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the release fails, or takes 15 seconds. The session then expires instead.
+    pub async fn withdraw(&mut self) -> Result<(), LockError> {
+        self.claim.give_up().await
+    }
+
+    /// Deletes the key of the lock, unless the lock has a holder. Fencing tokens keep increasing nevertheless.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a request fails, or after 15 seconds.
+    pub async fn clean_up(&self) -> Result<Cleanup, LockError> {
+        let result = timeout(RELEASE_TIMEOUT, self.claim.recipe.clean_up()).await;
+        result.unwrap_or(Err(LockError::ReleaseTimedOut))
+    }
+
+    pub(super) async fn acquire(mut self) -> Result<Guard, LockError> {
+        loop {
+            if let Wait::Acquired(guard) = self.wait_through_outage(None).await? {
+                return Ok(*guard);
+            }
+        }
+    }
+
+    pub(super) async fn try_acquire(mut self, timeout: Duration) -> Result<Option<Guard>, LockError> {
+        let (deadline, mut last_error) = (Instant::now().checked_add(timeout), None);
+        loop {
+            match self.wait_through_outage(deadline).await? {
+                Wait::Acquired(guard) => return Ok(Some(*guard)),
+                Wait::TimedOut => {
+                    return last_error
+                        .filter(|_| self.obstacle.is_none())
+                        .map_or(Ok(None), Err);
+                }
+                Wait::Interrupted(error) => (last_error, self.obstacle) = (Some(error), None),
+            }
+        }
+    }
+
+    async fn wait_through_outage(&mut self, deadline: Option<Instant>) -> Result<Wait, LockError> {
+        match self.wait(deadline).await {
+            Err(error) if can_resume(&error) && self.claim.recipe.client.agents.has_responded() => {
+                Ok(Wait::Interrupted(error))
+            }
+            result => result,
+        }
+    }
+
+    async fn attempt(&mut self, deadline: Option<Instant>) -> Result<Option<Guard>, LockError> {
+        let Claim { recipe, session } = &mut self.claim;
+        if let Some(lost) = session.as_ref().filter(|session| !session.lease.is_held()) {
+            // The session may have been lost between two steps.
+            let error = LockError::SessionLost(lost.lost().await);
+            if !can_resume(&error) {
+                return Err(error);
+            }
+            // That session may still exist, and may have acquired the lock with a request whose response was lost.
+            recipe.release(lost.id()).await.map_err(|error| match error {
+                LockError::Client { error, .. } => LockError::context("replace the expired session")(error),
+                other => other,
+            })?;
+            *session = None;
+        }
+        let current = match session {
+            Some(session) => session,
+            None => session.insert(recipe.create_session().await?),
+        };
+        let attempt = Attempt {
+            recipe,
+            session: current.id(),
+            deadline,
+            obstacle: &mut self.obstacle,
+        };
+        let result = tokio::select! {
+            biased;
+            loss = current.lost() => return Err(LockError::SessionLost(loss)),
+            result = Box::pin(attempt.run()) => result,
+        };
+        if !current.lease.is_held() {
+            return Err(LockError::SessionLost(current.lost().await));
+        }
+        Ok(result?.and_then(|acquisition| Some(Guard::new(recipe.clone(), session.take()?, acquisition))))
+    }
+}
+
+fn can_resume(error: &LockError) -> bool {
+    match error {
+        // An operator destroys a waiter's session in order to stop it.
+        LockError::SessionLost(Loss::SessionEnded(Some(ending))) => ending.reason != "destroyed",
+        LockError::SessionLost(_) => true,
+        error => error.is_transient(),
+    }
+}
