@@ -154,6 +154,51 @@ fn another_cluster_is_refused_at_the_start_and_at_a_failover() -> Result<()> {
 }
 
 #[test]
+fn address_that_has_come_back_as_another_cluster_is_not_used() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let agent = cluster.start_client_agent("agent")?;
+        let (client, runtime) = (
+            client(&[cluster.server(0).http_addr(), agent.http_addr()])?,
+            Runtime::new()?,
+        );
+        runtime.block_on(client.put("a", "old"))?;
+        agent.pause()?;
+
+        let server = cluster.server_mut(0);
+        server.kill()?;
+        lictor_tests::wipe_data_dir(server)?;
+        server.relaunch()?;
+        server.await_ready()?;
+
+        for _ in 0..2 {
+            let error = runtime
+                .block_on(client.put("a", "new"))
+                .err()
+                .context("the write succeeded")?;
+            ensure!(error.to_string().contains("different clusters"), "{error}");
+        }
+        ensure!(server.get("/v1/kv/a")?.status == 404);
+        Ok(())
+    })
+}
+
+#[test]
+fn watch_that_is_not_polled_blocks_no_other_request() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
+        let client = client(&[silent.local_addr()?, cluster.server(0).http_addr()])?;
+        Runtime::new()?.block_on(async {
+            let mut watch = client.watch_key("a");
+            ensure!(timeout(Duration::from_millis(1), watch.changed()).await.is_err());
+
+            timeout(TIMEOUT, client.put("a", "1")).await??;
+            ensure!(watch.changed().await?.is_some());
+            Ok(())
+        })
+    })
+}
+
+#[test]
 fn child_gets_one_address_and_commands_for_one_agent_refuse_a_list() -> Result<()> {
     with_cluster(3, |cluster| {
         let addresses = cluster.http_addrs(&cluster.all());

@@ -49,6 +49,7 @@ with_both_servers!(
     silent_server_is_reported_within_one_ttl,
     dropped_guard_and_cancelled_wait_leave_nothing_behind,
     semaphore_admits_its_limit,
+    waiter_for_a_semaphore_outlives_its_key_and_session,
     election_publishes_its_leader,
     fair_lock_is_granted_in_order_or_refused,
     locks_exclude_those_of_consuls_go_client,
@@ -348,6 +349,45 @@ async fn semaphore_admits_its_limit(Fixture { client, .. }: &mut Fixture) -> Res
     Ok(())
 }
 
+async fn waiter_for_a_semaphore_outlives_its_key_and_session(
+    Fixture {
+        client, is_consul, ..
+    }: &mut Fixture,
+) -> Result<()> {
+    let semaphore = Semaphore::new(client, "pool", 1);
+    let holder = semaphore.acquire().await?;
+    let waiter = tokio::spawn(async move { semaphore.acquire().await });
+    let waiting = async |except: &str| loop {
+        let mut sessions = client
+            .list("pool/")
+            .await?
+            .into_iter()
+            .filter_map(|entry| entry.session);
+        if let Some(session) = sessions.find(|session| session != holder.session_id() && session != except) {
+            return anyhow::Ok(session);
+        }
+        sleep(Duration::from_millis(20)).await;
+    };
+
+    let session = waiting("").await?;
+    client.delete(&format!("pool/{session}")).await?;
+    assert_eq!(waiting("").await?, session);
+    client
+        .send(ApiRequest::put(&format!("session/destroy/{session}"), ""))
+        .await?;
+
+    // Only Lictor tells the waiter that its session was destroyed on purpose.
+    if *is_consul {
+        return waiting(&session).await.map(drop);
+    }
+    let result = waiter.await?;
+    ensure!(
+        matches!(result, Err(LockError::SessionLost(Loss::SessionEnded(Some(_))))),
+        "{result:?}"
+    );
+    Ok(())
+}
+
 async fn election_publishes_its_leader(Fixture { client, .. }: &mut Fixture) -> Result<()> {
     let election = Election::new(client, "leader");
     let mut leaders = election.observe();
@@ -447,6 +487,14 @@ async fn wrong_address_and_foreign_key_are_errors(fixture: &mut Fixture) -> Resu
     fixture.client.put("plain", "value").await?;
     let conflict = Lock::new(&fixture.client, "plain").acquire().await;
     ensure!(matches!(conflict, Err(LockError::KeyConflict)), "{conflict:?}");
+
+    let mut options = LockOptions::default();
+    options.session.ttl = Duration::from_millis(5);
+    let invalid = Lock::new(&fixture.client, "lock")
+        .with_options(options)
+        .acquire()
+        .await;
+    ensure!(invalid.is_err_and(|error| error.to_string().contains("Invalid Session TTL")));
 
     fixture.server.kill()?;
     let unreachable = client(&fixture.server.http_addr().to_string())?;

@@ -4,6 +4,7 @@
 //! address every key, and it cannot forward a request unchanged.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -15,6 +16,7 @@ use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 
+use crate::cluster_identity::{ClusterIdentity, KnownCluster};
 use crate::error::http_error;
 use crate::{
     Address, ApiRequest, ApiResponse, ClientError, Endpoint, RequestBody, ResponseStream, TransportError,
@@ -26,6 +28,9 @@ use crate::{
 const REDIRECTS_MAX: usize = 3;
 /// Maximum number of idle connections to one address. Further ones are closed.
 const IDLE_CONNECTIONS_MAX: usize = 64;
+/// Timeout for connecting if there are other addresses to try. It ends before a failover would abandon the request, which is then
+/// known not to have been sent.
+const CONNECT_TIMEOUT_WITH_FAILOVER: Duration = Duration::from_millis(2500);
 
 type Connection = SendRequest<RequestBody>;
 
@@ -37,6 +42,8 @@ pub(crate) struct Agent {
     pub(crate) base_path: String,
     endpoint: Arc<Endpoint>,
     tls: Option<Arc<ClientConfig>>,
+    /// With several addresses, the cluster to which each new connection must lead.
+    cluster: Option<Arc<KnownCluster>>,
     /// The most recently used connection is the last.
     idle: Mutex<Vec<Connection>>,
 }
@@ -52,11 +59,13 @@ impl Agent {
             .then(|| crate::tls::config(&endpoint.tls))
             .transpose()?
             .map(Arc::new);
+        let cluster = (endpoint.addresses.len() > 1).then(Arc::default);
         let agents = endpoint.addresses.iter().map(|(address, base_path)| Self {
             address: address.clone(),
             base_path: base_path.clone(),
             endpoint: Arc::clone(endpoint),
             tls: tls.clone().filter(|_| uses_tls(address)),
+            cluster: cluster.clone(),
             idle: Mutex::default(),
         });
         Ok(agents.map(Arc::new).collect())
@@ -155,6 +164,9 @@ impl Agent {
                 self.exchange(self.request(request, &location)?)
                     .await
                     .map_err(|error| {
+                        if matches!(error, TransportError::OtherCluster) {
+                            return ClientError::OtherCluster(self.address.to_string());
+                        }
                         let was_sent = matches!(error, TransportError::Http(_));
                         self.transport_error(request, target, error.to_string(), was_sent)
                     })?;
@@ -189,12 +201,55 @@ impl Agent {
         request: Request<RequestBody>,
     ) -> Result<(Response<Incoming>, Connection), TransportError> {
         let idle = std::iter::from_fn(|| self.idle.lock().pop()).find(|connection| !connection.is_closed());
-        let connect = dial::dial(
+        dial::send(idle, request, self.connect()).await
+    }
+
+    async fn connect(&self) -> Result<Connection, TransportError> {
+        let dialing = dial::dial(
             &self.address,
             self.tls.as_ref(),
             self.endpoint.tls.server_name.as_deref(),
         );
-        dial::send(idle, request, connect).await
+        let Some(cluster) = &self.cluster else {
+            return dialing.await;
+        };
+        // The agent may have been replaced since the last connection, without a request having failed.
+        let verifying = Box::pin(async {
+            let mut connection = dialing.await?;
+            let reported = self
+                .identify(&mut connection)
+                .await
+                .map_err(TransportError::Unidentified)?;
+            cluster
+                .admits(reported)
+                .then_some(connection)
+                .ok_or(TransportError::OtherCluster)
+        });
+        let result = tokio::time::timeout(CONNECT_TIMEOUT_WITH_FAILOVER, verifying).await;
+        result.unwrap_or(Err(TransportError::ConnectTimeout))
+    }
+
+    /// Asks for the cluster on a new connection, and leaves that ready for another request.
+    async fn identify(&self, connection: &mut Connection) -> Result<ClusterIdentity, String> {
+        let target = format!("{}/v1/status/peers?explain", self.base_path);
+        let request = self
+            .request(&ApiRequest::get(""), &target)
+            .map_err(|error| error.to_string())?;
+        let exchange = async {
+            let (head, body) = connection.send_request(request).await?.into_parts();
+            let response = ApiResponse::new(head.status, head.headers, body.collect().await?.to_bytes());
+            if response.status.is_success() {
+                connection.ready().await?;
+            }
+            Ok(response)
+        };
+        let response = exchange.await.map_err(|error| http_error(&error))?;
+        let id = response.header("X-Lictor-Cluster").map(str::to_owned);
+        let voters: Result<Vec<String>, _> = response.require_found().and_then(|response| response.json());
+        match voters.map_err(|error| error.to_string())? {
+            voters if voters.is_empty() => Err("the agent has not joined one".to_owned()),
+            voters => Ok(ClusterIdentity { id, voters }),
+        }
     }
 
     fn keep(&self, connection: Connection) {

@@ -11,7 +11,7 @@ use rustls::pki_types::InvalidDnsNameError;
 /// The error of an API request. Messages follow those of Consul's client, because scripts match on them.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ClientError {
-    /// An option, environment variable or file is invalid, or the addresses belong to different clusters.
+    /// An option, environment variable or file is invalid.
     #[error("{0}")]
     Setup(String),
     /// The server was unreachable or the connection failed.
@@ -26,6 +26,9 @@ pub enum ClientError {
         /// Whether the request may have reached the server.
         was_sent: bool,
     },
+    /// This address leads to another cluster than the first one that responded. The request was not sent.
+    #[error("the addresses belong to different clusters: {0} is not part of the one that responded first")]
+    OtherCluster(String),
     /// None of several addresses can be used. Holds the reason for each. The request was not sent.
     #[error("none of the addresses can be used: {}", .0.join("; "))]
     NoAgent(Vec<String>),
@@ -55,7 +58,7 @@ impl ClientError {
         match self {
             Self::Transport { .. } | Self::NoAgent(_) => true,
             Self::Status { status, .. } => status.is_server_error(),
-            Self::Setup(_) | Self::InvalidResponse(_) => false,
+            Self::Setup(_) | Self::OtherCluster(_) | Self::InvalidResponse(_) => false,
         }
     }
 
@@ -65,7 +68,7 @@ impl ClientError {
             Self::Transport { was_sent, .. } => *was_sent,
             Self::Status { status, .. } => status.is_server_error(),
             Self::InvalidResponse(_) => true,
-            Self::Setup(_) | Self::NoAgent(_) => false,
+            Self::Setup(_) | Self::OtherCluster(_) | Self::NoAgent(_) => false,
         }
     }
 
@@ -132,6 +135,12 @@ pub enum TransportError {
         /// The parse error.
         cause: InvalidHeaderValue,
     },
+    /// One of several addresses did not say to which cluster it belongs. Holds the reason.
+    #[error("failed to identify the cluster: {0}")]
+    Unidentified(String),
+    /// One of several addresses leads to another cluster than the first one that responded.
+    #[error("the address belongs to another cluster")]
+    OtherCluster,
     /// The HTTP exchange failed. The request may have reached the server.
     #[error("{}", http_error(.0))]
     Http(hyper::Error),

@@ -6,7 +6,8 @@
 //!                            └──────────────────────────────────────── otherwise ────────────────────┘
 //! ```
 //!
-//! A survey also asks each agent for its cluster. A lock would otherwise have two holders after a failover to another one.
+//! Probes and surveys run in tasks of their own. A watch keeps its request while nobody polls it, and would otherwise block all
+//! other requests in the middle of one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -18,13 +19,11 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::agent::Agent;
-use crate::{ApiRequest, ApiResponse, ClientError};
+use crate::{ApiRequest, ClientError};
 
 /// Time without a response after which the agent is probed. A paused process still acknowledges TCP's keepalive probes.
 const PROBE_AFTER: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout of the first survey, and of each later one.
-const FIRST_SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a survey waits for the other addresses once one has responded.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -38,43 +37,12 @@ pub(crate) struct Agents {
     /// Whether `chosen` is valid. With several addresses, that takes a survey.
     is_chosen: AtomicBool,
     has_responded: AtomicBool,
-    /// Locked for the duration of a probe or survey, so that concurrent requests share it.
-    known: Mutex<Known>,
+    /// When the last probe began. Locked for the duration of a probe or survey, so that concurrent requests share it.
+    probed_at: Mutex<Option<Instant>>,
 }
 
-#[derive(Debug, Default)]
-struct Known {
-    cluster: Cluster,
-    /// The positions of the agents that belonged to that cluster when they last responded.
-    members: Vec<usize>,
-    /// When the last complete probe began.
-    probed_at: Option<Instant>,
-}
-
-/// The identity of a cluster.
-#[derive(Debug, Clone, Default)]
-struct Cluster {
-    /// Consul reports none.
-    id: Option<String>,
-    voters: Vec<String>,
-}
-
-impl Cluster {
-    fn is_same(&self, other: &Self) -> bool {
-        match (&self.id, &other.id) {
-            (Some(id), Some(other)) => id == other,
-            _ => self.voters.iter().any(|voter| other.voters.contains(voter)),
-        }
-    }
-}
-
-/// An agent's response to a survey.
-#[derive(Debug)]
-struct Report {
-    position: usize,
-    cluster: Cluster,
-    has_leader: bool,
-}
+/// For each agent, whether it has a leader. `None` if it has not responded.
+type Reports = Vec<Option<Result<bool, ClientError>>>;
 
 impl Agents {
     pub(crate) fn new(all: Vec<Arc<Agent>>) -> Self {
@@ -83,7 +51,7 @@ impl Agents {
             all,
             chosen: AtomicUsize::default(),
             has_responded: AtomicBool::default(),
-            known: Mutex::default(),
+            probed_at: Mutex::default(),
         }
     }
 
@@ -98,12 +66,17 @@ impl Agents {
 
     /// Runs `send` at the chosen agent. If that fails and `request` allows it, runs it again, at most once for each address.
     pub(crate) async fn run<'a, T, F: Future<Output = Result<T, ClientError>>>(
-        &'a self,
+        self: &'a Arc<Self>,
         request: &ApiRequest,
         target: &str,
         send: impl Fn(&'a Agent) -> F,
     ) -> Result<T, ClientError> {
-        self.choose_first().await?;
+        if !self.is_chosen.load(Ordering::Acquire) {
+            let choosing = tokio::spawn(Arc::clone(self).choose_first());
+            choosing
+                .await
+                .map_err(|error| ClientError::NoAgent(vec![error.to_string()]))??;
+        }
         let mut repeats_left = self.all.len() - 1;
         loop {
             let position = self.chosen();
@@ -116,6 +89,7 @@ impl Agents {
                 }
             };
             let error = match result {
+                Err(error @ ClientError::OtherCluster(_)) => error,
                 Err(error) if error.is_retryable() && self.all.len() > 1 => error,
                 result => {
                     self.has_responded.fetch_or(result.is_ok(), Ordering::Relaxed);
@@ -136,34 +110,34 @@ impl Agents {
         self.chosen.load(Ordering::Acquire)
     }
 
-    async fn choose_first(&self) -> Result<(), ClientError> {
+    async fn choose_first(self: Arc<Self>) -> Result<(), ClientError> {
+        let _surveying = self.probed_at.lock().await;
         if self.is_chosen.load(Ordering::Acquire) {
             return Ok(());
         }
-        let mut known = self.known.lock().await;
-        if self.is_chosen.load(Ordering::Acquire) {
-            return Ok(());
-        }
-        let reports = self.survey(FIRST_SURVEY_TIMEOUT, |_| false).await?;
-        let first = &reports[0];
-        if let Some(other) = reports
+        let reports = self.survey(false).await;
+        let mut errors = reports
             .iter()
-            .find(|other| !other.cluster.is_same(&first.cluster))
-        {
-            let [first, other] = [first, other].map(|report| &self.all[report.position].address);
-            return Err(ClientError::Setup(format!(
-                "{first} and {other} belong to different clusters; list only the addresses of one cluster"
-            )));
+            .flatten()
+            .filter_map(|report| report.as_ref().err());
+        if let Some(error) = errors.find(|error| matches!(error, ClientError::OtherCluster(_))) {
+            return Err(error.clone());
         }
-        known.cluster = first.cluster.clone();
-        self.choose(&mut known, &reports);
-        self.is_chosen.store(true, Ordering::Release);
-        Ok(())
+        if self.choose(&reports) {
+            self.is_chosen.store(true, Ordering::Release);
+            return Ok(());
+        }
+        let reasons = reports.iter().zip(&self.all).map(|(report, agent)| match report {
+            Some(Err(error @ ClientError::Transport { .. })) => error.to_string(),
+            Some(Err(error)) => format!("{}: {error}", agent.address),
+            _ => format!("{} did not respond", agent.address),
+        });
+        Err(ClientError::NoAgent(reasons.collect()))
     }
 
     /// Waits until a request must leave the agent at `position`. A write that cannot be repeated stays for as long as that agent
     /// responds to probes, because only the agent can report its outcome.
-    async fn abandoned(&self, position: usize, request: &ApiRequest) {
+    async fn abandoned(self: &Arc<Self>, position: usize, request: &ApiRequest) {
         loop {
             let since = Instant::now();
             sleep(PROBE_AFTER).await;
@@ -176,19 +150,22 @@ impl Agents {
 
     /// Replaces the agent at `position` if it is silent or has no leader, and another one is better. Does nothing if it has
     /// been replaced already, or has been probed after `since`.
-    async fn check(&self, position: usize, since: Instant) {
-        let mut known = self.known.lock().await;
-        if self.chosen() != position || known.probed_at > Some(since) {
-            return;
-        }
-        let started = Instant::now();
-        if self.probe(position).await != Some(true) {
-            let is_enough = |report: &Report| report.has_leader && report.cluster.is_same(&known.cluster);
-            if let Ok(reports) = self.survey(SURVEY_TIMEOUT, is_enough).await {
-                self.choose(&mut known, &reports);
+    async fn check(self: &Arc<Self>, position: usize, since: Instant) {
+        let this = Arc::clone(self);
+        let checking = tokio::spawn(async move {
+            let mut probed_at = this.probed_at.lock().await;
+            if this.chosen() != position || *probed_at > Some(since) {
+                return;
             }
-        }
-        known.probed_at = Some(started);
+            *probed_at = Some(Instant::now());
+            if this.probe(position).await != Some(true) {
+                this.choose(&this.survey(true).await);
+                // The requests that have failed meanwhile need no survey of their own.
+                *probed_at = Some(Instant::now());
+            }
+        });
+        // The task fails only if the runtime is shutting down.
+        let _ = checking.await;
     }
 
     /// Returns whether an agent has a leader, or `None` if it does not respond.
@@ -199,170 +176,64 @@ impl Agents {
             .ok()
     }
 
-    /// Asks all agents on new connections, and stops early at a report that `is_enough`. Returns at least one report, in the
-    /// order of the addresses.
-    async fn survey(
-        &self,
-        limit: Duration,
-        is_enough: impl Fn(&Report) -> bool,
-    ) -> Result<Vec<Report>, ClientError> {
-        let ask = |position: usize| async move { (position, report(&self.all[position], position).await) };
+    /// Asks all agents on new connections. With `is_urgent`, stops at the first that has a leader.
+    async fn survey(&self, is_urgent: bool) -> Reports {
+        self.all.iter().for_each(|agent| agent.disconnect());
+        let ask = |position: usize| async move { (position, has_leader(&self.all[position]).await) };
         let mut asking: FuturesUnordered<_> = (0..self.all.len()).map(ask).collect();
-        let mut errors: Vec<_> = self
-            .all
-            .iter()
-            .map(|agent| format!("{} did not respond", agent.address))
-            .collect();
-        let (mut reports, mut deadline) = (Vec::new(), Instant::now() + limit);
-        while let Ok(Some((position, result))) = timeout_at(deadline, asking.next()).await {
-            match result {
-                Ok(report) => {
-                    deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
-                    let is_done = is_enough(&report);
-                    reports.push(report);
-                    if is_done {
-                        break;
-                    }
-                }
-                Err(error @ ClientError::Transport { .. }) => errors[position] = error.to_string(),
-                Err(error) => errors[position] = format!("{}: {error}", self.all[position].address),
+        let (mut reports, mut deadline) = (vec![None; self.all.len()], Instant::now() + SURVEY_TIMEOUT);
+        while let Ok(Some((position, report))) = timeout_at(deadline, asking.next()).await {
+            match reports[position].insert(report) {
+                Ok(true) if is_urgent => break,
+                Ok(_) => deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT),
+                Err(_) => {}
             }
         }
-        reports.sort_by_key(|report| report.position);
-        if reports.is_empty() {
-            return Err(ClientError::NoAgent(errors));
-        }
-        Ok(reports)
+        reports
     }
 
-    fn choose(&self, known: &mut Known, reports: &[Report]) {
-        if let Some(position) = known.best(reports, self.chosen()) {
-            self.chosen.store(position, Ordering::Release);
-        }
+    /// Moves to the best agent. Returns `false` if none has responded.
+    fn choose(&self, reports: &Reports) -> bool {
+        let Some(best) = best(reports, self.chosen()) else {
+            return false;
+        };
+        self.chosen.store(best, Ordering::Release);
         let others = self
             .all
             .iter()
             .enumerate()
-            .filter(|(position, _)| *position != self.chosen());
+            .filter(|(position, _)| *position != best);
         others.for_each(|(_, agent)| agent.disconnect());
+        true
     }
 }
 
-impl Known {
-    /// Takes in the reports, and returns the position of the best agent of the known cluster.
-    fn best(&mut self, reports: &[Report], current: usize) -> Option<usize> {
-        // A recovery from quorum loss gives a cluster a new ID at its old addresses. An address that has never been seen to
-        // belong to the cluster proves no such thing.
-        let same = reports
-            .iter()
-            .find(|report| report.cluster.is_same(&self.cluster));
-        let successor = reports
-            .iter()
-            .find(|report| self.members.contains(&report.position));
-        self.cluster = same.or(successor)?.cluster.clone();
-        self.members
-            .retain(|member| reports.iter().all(|report| report.position != *member));
-        let members = reports
-            .iter()
-            .filter(|report| report.cluster.is_same(&self.cluster));
-        self.members.extend(members.clone().map(|report| report.position));
-        let best = members.min_by_key(|report| (!report.has_leader, report.position != current))?;
-        Some(best.position)
-    }
-}
-
-async fn report(agent: &Agent, position: usize) -> Result<Report, ClientError> {
-    agent.disconnect();
-    let response = status(agent, ApiRequest::get("status/peers").with("explain", "")).await?;
-    let cluster = Cluster {
-        id: response.header("X-Lictor-Cluster").map(str::to_owned),
-        voters: response.json()?,
+/// Prefers an agent with a leader, then the `current` one, and then the first.
+fn best(reports: &Reports, current: usize) -> Option<usize> {
+    let rank = |(position, report): (usize, &Option<Result<bool, ClientError>>)| {
+        Some((!*report.as_ref()?.as_ref().ok()?, position != current, position))
     };
-    if cluster.voters.is_empty() {
-        return Err(ClientError::InvalidResponse(
-            "the agent has not joined a cluster".to_owned(),
-        ));
-    }
-    Ok(Report {
-        position,
-        cluster,
-        has_leader: has_leader(agent).await?,
-    })
+    Some(reports.iter().enumerate().filter_map(rank).min()?.2)
 }
 
+/// Asks about the agent's own datacenter, whichever one the client's requests are for.
 async fn has_leader(agent: &Agent) -> Result<bool, ClientError> {
-    let leader: String = status(agent, ApiRequest::get("status/leader")).await?.json()?;
-    Ok(!leader.is_empty())
-}
-
-/// Sends a request about the agent's own datacenter.
-async fn status(agent: &Agent, request: ApiRequest) -> Result<ApiResponse, ClientError> {
-    let target = request.target(std::iter::empty());
-    agent.send(&request, &target).await?.require_found()
+    let request = ApiRequest::get("status/leader");
+    let response = agent.send(&request, &request.target(std::iter::empty())).await?;
+    Ok(!response.require_found()?.json::<String>()?.is_empty())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn report(position: usize, id: &str, has_leader: bool) -> Report {
-        let cluster = Cluster {
-            id: Some(id.to_owned()),
-            voters: vec!["127.0.0.1:8300".to_owned()],
-        };
-        Report {
-            position,
-            cluster,
-            has_leader,
-        }
-    }
-
-    fn known() -> Known {
-        Known {
-            cluster: report(0, "a", true).cluster,
-            members: vec![0, 1],
-            probed_at: None,
-        }
-    }
-
     #[test]
     fn agent_with_a_leader_is_preferred_and_then_the_current_one() {
-        assert_eq!(
-            known().best(&[report(0, "a", false), report(1, "a", true)], 0),
-            Some(1)
-        );
-        assert_eq!(
-            known().best(&[report(0, "a", false), report(1, "a", false)], 1),
-            Some(1)
-        );
-    }
+        let best =
+            |reports: [Option<bool>; 3], current| best(&reports.map(|report| report.map(Ok)).into(), current);
 
-    #[test]
-    fn another_cluster_is_followed_only_if_it_has_replaced_the_known_one() {
-        assert_eq!(known().best(&[report(2, "b", true)], 0), None);
-        assert_eq!(
-            known().best(&[report(0, "b", true), report(1, "a", false)], 0),
-            Some(1)
-        );
-        assert_eq!(known().best(&[report(1, "b", true)], 0), Some(1));
-    }
-
-    #[test]
-    fn address_that_has_moved_to_another_cluster_is_not_followed_later() {
-        let mut known = known();
-        known.best(&[report(0, "b", true), report(1, "a", true)], 0);
-
-        assert_eq!(known.best(&[report(0, "b", true)], 1), None);
-    }
-
-    #[test]
-    fn clusters_without_ids_are_the_same_if_they_share_a_voter() {
-        let cluster = |voters: [&str; 2]| Cluster {
-            id: None,
-            voters: voters.map(str::to_owned).into(),
-        };
-
-        assert!(cluster(["a", "b"]).is_same(&cluster(["b", "c"])));
-        assert!(!cluster(["a", "b"]).is_same(&cluster(["c", "d"])));
+        assert_eq!(best([Some(false), Some(true), Some(true)], 0), Some(1));
+        assert_eq!(best([Some(false), None, Some(false)], 2), Some(2));
+        assert_eq!(best([None; 3], 0), None);
     }
 }

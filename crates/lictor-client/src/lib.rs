@@ -32,6 +32,7 @@ mod api_request;
 mod api_response;
 mod client;
 mod clock;
+mod cluster_identity;
 mod connection_settings;
 mod dial;
 mod error;

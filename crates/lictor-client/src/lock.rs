@@ -98,6 +98,9 @@ pub enum LockError {
     /// The contender's session was lost, and was not replaced. Operators destroy a session to stop its contender.
     #[error("{0}")]
     SessionLost(Loss),
+    /// The time for acquiring the lock has ended without a response that shows whether it is free.
+    #[error("timed out waiting for a response from the agent")]
+    NoResponse,
     /// The cluster did not respond to the release. The lock is freed when its session expires.
     #[error("timed out after {}s while releasing the lock and cleaning up its session and keys", RELEASE_TIMEOUT.as_secs())]
     ReleaseTimedOut,
@@ -106,7 +109,15 @@ pub enum LockError {
 impl LockError {
     /// Returns whether another attempt may succeed.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Client { error, .. } if error.is_transient())
+        match self {
+            // Servers report this mistake with status 500.
+            Self::Client {
+                error: ClientError::Status { body, .. },
+                ..
+            } if body.contains("Invalid Session TTL") => false,
+            Self::Client { error, .. } => error.is_transient(),
+            _ => matches!(self, Self::NoResponse),
+        }
     }
 
     /// Returns a `map_err` closure that adds the name of the operation to a client error.

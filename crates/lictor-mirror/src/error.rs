@@ -141,7 +141,7 @@ pub enum StepError {
 impl From<ClientError> for StepError {
     fn from(error: ClientError) -> Self {
         let is_permanent = match &error {
-            ClientError::Setup(_) => true,
+            ClientError::Setup(_) | ClientError::OtherCluster(_) => true,
             ClientError::Status { status, .. } => {
                 let is_retryable =
                     [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS].contains(status);

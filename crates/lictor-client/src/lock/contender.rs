@@ -108,16 +108,13 @@ impl Contender {
     }
 
     pub(super) async fn try_acquire(mut self, timeout: Duration) -> Result<Option<Guard>, LockError> {
-        let (deadline, mut last_error) = (Instant::now().checked_add(timeout), None);
+        let (deadline, mut last_error) = (Instant::now().checked_add(timeout), LockError::NoResponse);
         loop {
             match self.wait_through_outage(deadline).await? {
                 Wait::Acquired(guard) => return Ok(Some(*guard)),
-                Wait::TimedOut => {
-                    return last_error
-                        .filter(|_| self.obstacle.is_none())
-                        .map_or(Ok(None), Err);
-                }
-                Wait::Interrupted(error) => (last_error, self.obstacle) = (Some(error), None),
+                Wait::TimedOut if self.obstacle.is_some() => return Ok(None),
+                Wait::TimedOut => return Err(last_error),
+                Wait::Interrupted(error) => (last_error, self.obstacle) = (error, None),
             }
         }
     }
@@ -161,6 +158,9 @@ impl Contender {
             loss = current.lost() => return Err(LockError::SessionLost(loss)),
             result = Box::pin(attempt.run()) => result,
         };
+        if let Err(LockError::SessionLost(loss)) = &result {
+            current.lease.end(loss.clone(), Duration::ZERO);
+        }
         if !current.lease.is_held() {
             return Err(LockError::SessionLost(current.lost().await));
         }

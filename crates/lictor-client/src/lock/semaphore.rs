@@ -25,16 +25,7 @@ struct Holders {
 
 pub(super) async fn acquire(attempt: &mut Attempt<'_>, limit: u64) -> Result<Option<Acquisition>, LockError> {
     let (recipe, session) = (attempt.recipe, attempt.session);
-    let request = ApiRequest::put(&path(recipe, session), "")
-        .with("acquire", session)
-        .with("flags", SEMAPHORE_FLAGS.to_string());
-    let created = recipe.client.send(request.idempotent()).await;
-    if !created
-        .map_err(LockError::context("make contender entry"))?
-        .is_true()
-    {
-        return Err(LockError::ContenderEntryFailed);
-    }
+    announce(recipe, session).await?;
     let mut index = None;
     loop {
         let sent_at = BootTime::now();
@@ -54,7 +45,12 @@ pub(super) async fn acquire(attempt: &mut Attempt<'_>, limit: u64) -> Result<Opt
             .iter()
             .all(|entry| entry.session.as_deref() != Some(session))
         {
-            return Err(LockError::ContenderEntryFailed);
+            if let Some(loss) = recipe.client.session_loss(session).await {
+                return Err(LockError::SessionLost(loss));
+            }
+            announce(recipe, session).await?;
+            index = None;
+            continue;
         }
         let held = list.holders.len() as u64;
         if held >= limit {
@@ -76,6 +72,21 @@ pub(super) async fn acquire(attempt: &mut Attempt<'_>, limit: u64) -> Result<Opt
         }
         index = None;
     }
+}
+
+/// Writes the key that shows the other contenders that this session is alive.
+async fn announce(recipe: &Recipe, session: &str) -> Result<(), LockError> {
+    let request = ApiRequest::put(&path(recipe, session), "")
+        .with("acquire", session)
+        .with("flags", SEMAPHORE_FLAGS.to_string());
+    let created = recipe.client.send(request.idempotent()).await;
+    if !created
+        .map_err(LockError::context("make contender entry"))?
+        .is_true()
+    {
+        return Err(LockError::ContenderEntryFailed);
+    }
+    Ok(())
 }
 
 pub(super) async fn release(recipe: &Recipe, session: &str, limit: u64) -> Result<(), LockError> {

@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     fn row(body: &str) -> Result<SessionRow, String> {
-        decode(body.as_bytes())?.into_row("node")
+        decode(body.as_bytes())?.into_row("here")
     }
 
     #[test]

@@ -1,0 +1,72 @@
+//! Keeps a client with several addresses within one cluster. A lock would otherwise have a holder in each.
+
+use parking_lot::Mutex;
+
+/// What an agent reports about its cluster.
+#[derive(Debug)]
+pub(crate) struct ClusterIdentity {
+    /// Consul reports none.
+    pub(crate) id: Option<String>,
+    pub(crate) voters: Vec<String>,
+}
+
+/// The cluster of the first agent that has responded.
+///
+/// It is never replaced. A server that was wiped and has bootstrapped alone looks the same as the successor of the cluster, while
+/// the other servers may only be slow.
+#[derive(Debug, Default)]
+pub(crate) struct KnownCluster(Mutex<Option<ClusterIdentity>>);
+
+impl KnownCluster {
+    /// Returns whether an agent belongs to the cluster. If so, remembers its voters, which change over time.
+    pub(crate) fn admits(&self, mut reported: ClusterIdentity) -> bool {
+        let mut known = self.0.lock();
+        if let Some(known) = &*known {
+            let is_same = match (&known.id, &reported.id) {
+                (Some(id), Some(other)) => id == other,
+                _ => known.voters.iter().any(|voter| reported.voters.contains(voter)),
+            };
+            if !is_same {
+                return false;
+            }
+            reported.id = reported.id.or_else(|| known.id.clone());
+        }
+        *known = Some(reported);
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn admitted(reports: &[(Option<&str>, [&str; 2])]) -> Vec<bool> {
+        let known = KnownCluster::default();
+        let admits = |(id, voters): &(Option<&str>, [&str; 2])| {
+            known.admits(ClusterIdentity {
+                id: id.map(str::to_owned),
+                voters: voters.map(str::to_owned).into(),
+            })
+        };
+        reports.iter().map(admits).collect()
+    }
+
+    #[test]
+    fn id_decides_whatever_the_voters_are() {
+        let reports = [
+            (Some("x"), ["a", "b"]),
+            (None, ["a", "b"]),
+            (Some("y"), ["a", "b"]),
+            (Some("x"), ["c", "d"]),
+        ];
+
+        assert_eq!(admitted(&reports), [true, true, false, true]);
+    }
+
+    #[test]
+    fn cluster_without_an_id_is_followed_through_changes_of_its_voters() {
+        let reports = [["a", "b"], ["c", "d"], ["b", "c"], ["c", "d"]].map(|voters| (None, voters));
+
+        assert_eq!(admitted(&reports), [true, false, true, true]);
+    }
+}
