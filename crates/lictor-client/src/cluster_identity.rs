@@ -2,7 +2,7 @@
 
 use parking_lot::Mutex;
 
-/// What an agent reports about its cluster.
+/// The ID and the voters of a cluster, as one agent reports them.
 #[derive(Debug)]
 pub(crate) struct ClusterIdentity {
     /// Consul reports none.

@@ -1,4 +1,4 @@
-//! What mutexes and semaphores have in common: a session's claim on a lock, which is given up when it is dropped.
+//! A session's claim on a mutex or a semaphore. Dropping the claim releases the lock and destroys the session.
 
 use std::time::Duration;
 
