@@ -25,6 +25,7 @@ mod consul_parity;
 mod consul_tooling;
 mod cors;
 mod data_dir;
+mod dev_fixture;
 mod disk_full;
 mod durability;
 mod examples;

@@ -51,7 +51,7 @@ pub struct ConfigSources {
     pub format: Option<ConfigFormat>,
     /// Values of command-line flags, keyed by configuration key.
     pub flags: Map<String, Value>,
-    /// Values of environment variables, keyed by configuration key. All other sources override them.
+    /// Values of environment variables and automatically chosen ports, keyed by configuration key. All other sources override them.
     pub environment: Map<String, Value>,
     /// Fragments from `-hcl`, which override flags and files.
     pub fragments: Vec<String>,
@@ -103,7 +103,7 @@ impl ConfigSources {
         for (name, value) in
             schema_validation::check("environment", environment, None, &mut Diagnostics::default())?
         {
-            merged.entry(name).or_insert(value);
+            insert_default(&mut merged, name, value);
         }
         adjust(&mut merged);
         clamped_limits::clamp(&mut merged, &mut diagnostics.warnings);
@@ -234,6 +234,19 @@ fn read(path: &Path) -> Result<String, ConfigError> {
         });
     }
     std::fs::read_to_string(path).map_err(unreadable)
+}
+
+/// Sets a key unless it is set already. The keys within an object are treated one by one.
+fn insert_default(merged: &mut Map<String, Value>, name: String, default: Value) {
+    match (merged.get_mut(&name), default) {
+        (None, default) => drop(merged.insert(name, default)),
+        (Some(Value::Object(object)), Value::Object(defaults)) => {
+            for (name, default) in defaults {
+                insert_default(object, name, default);
+            }
+        }
+        (Some(_), _) => {}
+    }
 }
 
 fn format_of(path: &Path) -> Option<ConfigFormat> {

@@ -114,6 +114,7 @@ pub(crate) fn resolve(
         watches: watches(&merged)?,
         log: log(&merged)?,
         pid_file: merged.path("pid_file"),
+        ports_file: ports_file(&merged, dev)?,
         unsupported_keys,
         warnings,
         merged,
@@ -127,8 +128,18 @@ fn primary_datacenter(merged: &MergedConfig, own: &str) -> Result<String> {
         .unwrap_or_else(|| own.to_owned()))
 }
 
+fn ports_file(merged: &MergedConfig, dev: bool) -> Result<Option<std::path::PathBuf>> {
+    match merged.path("ports_file") {
+        Some(_) if !dev => {
+            invalid("ports_file: requires -dev, because other agents need ports that outlast a restart")
+        }
+        path => Ok(path),
+    }
+}
+
 fn log(merged: &MergedConfig) -> Result<LogSettings> {
     Ok(LogSettings {
+        to_stderr: audit::resolve_audit(merged)?.is_some_and(|audit| audit.file.is_none()),
         level: log_level(merged.text("log_level").unwrap_or_default())?,
         json: merged.is_enabled("log_json"),
         file: log_file_and_socket_owner::log_file(merged)?,

@@ -146,6 +146,8 @@ pub struct RuntimeConfig {
     pub log: LogSettings,
     /// Path of the PID file.
     pub pid_file: Option<PathBuf>,
+    /// The file in which a development server reports the free ports that it has chosen.
+    pub ports_file: Option<PathBuf>,
     /// Keys that were set but belong to features that Lictor does not implement.
     pub unsupported_keys: Vec<String>,
     /// Warnings about ignored settings that [`Self::unsupported_keys`] does not cover, one log line each.
@@ -473,7 +475,9 @@ pub struct LogSettings {
     pub level: tracing::level_filters::LevelFilter,
     /// Whether each line is written as a JSON object.
     pub json: bool,
-    /// A file that receives the log in addition to stderr.
+    /// Whether the log goes to stderr instead of stdout, because the audit log uses stdout.
+    pub to_stderr: bool,
+    /// A file that also receives the log.
     pub file: Option<LogFileSettings>,
     /// The facility number (0 to 23) with which the log is also sent to syslog, or `None` if syslog is disabled.
     pub syslog_facility: Option<u8>,

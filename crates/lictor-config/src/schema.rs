@@ -265,7 +265,7 @@ pub(crate) const ROOT: &[Key] = &[
     key("key_file", Text, "deprecated alias of `tls.defaults.key_file`").reloadable(),
     key("leave_on_terminate", Bool, "leave the cluster gracefully on SIGTERM").default_description("false; true for a client agent"),
     key("limits", Object(LIMITS), ""),
-    key("log_file", Text, "file to append the log to in addition to stderr; for a directory, the file is `consul.log` in it").flag("log-file", "FILE"),
+    key("log_file", Text, "file to append the log to in addition to stdout; for a directory, the file is `consul.log` in it").flag("log-file", "FILE"),
     key("log_json", Bool, "write the log as JSON, one object per line").flag("log-json", "").default("false"),
     key("log_level", Text,
         "minimum log level: `trace`, `debug`, `info`, `warn`, `err` or `off`")
@@ -287,6 +287,9 @@ pub(crate) const ROOT: &[Key] = &[
     key("performance", Object(PERFORMANCE), ""),
     key("pid_file", Text, "file that holds the process ID while the agent runs").flag("pid-file", "FILE"),
     key("ports", Object(PORTS), ""),
+    key("ports_file", Text,
+        "with `-dev`, use a free port for each port that is not set, and list the ports in this file once ready (Lictor extension)")
+        .flag("ports-file", "FILE"),
     key("primary_datacenter", Text,
         "datacenter from which this one [copies](../operations/acl-replication.md) its policies, roles and global tokens")
         .default_description("`datacenter`"),
@@ -497,7 +500,7 @@ const AUDIT_SINK: &[Key] = &[
     key("rotate_bytes", Int, "rotate the audit log before it exceeds this size in bytes; 0 disables rotation by size").default("0"),
     key("rotate_duration", Duration, "rotate the audit log when it reaches this age; `0s` disables rotation by age").default("24h"),
     key("rotate_max_files", Int, "number of rotated audit log files to keep; 0 keeps all and -1 keeps none").default("0"),
-    key("type", Text, "destination of audit records: `file`, or `stdout` (Lictor extension)").default("file"),
+    key("type", Text, "destination of audit records: `file`, or `stdout` (Lictor extension), which moves the log to stderr").default("file"),
 ];
 
 #[rustfmt::skip]

@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 const HELP_GROUPS: [(&str, &str); 9] = [
     (
         "Configuration",
-        "dev config-file config-dir config-format hcl auto-reload-config data-dir pid-file",
+        "dev config-file config-dir config-format hcl auto-reload-config data-dir pid-file ports-file",
     ),
     ("Node", "node node-id node-meta datacenter"),
     (

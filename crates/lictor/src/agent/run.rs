@@ -72,7 +72,7 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     tokio::spawn(stay_registered(node.clone(), agent.clone()));
 
     let http = serve_http(&context, listeners, &node, &agent, &dns, audit)?;
-    context.announce_ready();
+    context.announce_ready()?;
     let peers = node.peers().cloned();
     let reloader = Reloader::new(&context, &node, &agent, &http, &dns, tls_sender);
     let serving = serve_until_stop(&context, reloader, Some(bootstrap_task));
@@ -207,7 +207,7 @@ async fn run_client(
     tokio::spawn(async move { registering.register_self().await });
 
     let http = serve_http(context, listeners, &node, &agent, &dns, audit)?;
-    context.announce_ready();
+    context.announce_ready()?;
     let reloader = Reloader::new(context, &node, &agent, &http, &dns, tls_sender);
     let result = serve_until_stop(context, reloader, None).await;
 

@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use tempfile::TempDir;
 
 use super::run::{self, DEFINITION_VALIDATORS};
-use crate::lifecycle::{self, ConfigWatcher, Control, LogLevelHandle, Monitors, PidFile, Watches};
+use crate::lifecycle::{self, ConfigWatcher, Control, LogLevelHandle, Monitors, PidFile, PortsFile, Watches};
 
 /// Time that remaining runtime tasks get to finish after the server has stopped.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,12 +38,17 @@ pub(crate) struct StartContext {
     pub(crate) monitors: Monitors,
     /// Runs the watches defined in the configuration.
     pub(crate) watches: Watches,
+    /// Reports the ports to a test, if `ports_file` is set.
+    ports_file: Option<PortsFile>,
 }
 
 impl StartContext {
-    /// Starts the configured watches and announces readiness in the log, to systemd and, in development mode,
-    /// on stdout. Call it once the HTTP listeners are serving.
-    pub(crate) fn announce_ready(&self) {
+    /// Starts the configured watches and announces readiness in the log, to systemd and, in development mode, with a banner
+    /// and the ports file. Call it once the HTTP listeners are serving.
+    pub(crate) fn announce_ready(&self) -> anyhow::Result<()> {
+        if let Some(file) = &self.ports_file {
+            file.publish(&self.config)?;
+        }
         self.watches.apply(&self.config, &self.control);
         for listen in &self.config.http {
             tracing::info!(address = %listen, "serving HTTP");
@@ -56,10 +61,13 @@ impl StartContext {
         {
             tracing::warn!(%error, "failed to notify systemd that the agent is ready");
         }
-        if self.config.dev && !self.config.http.is_empty() {
+        // Testcontainers' modules for Consul wait for this text.
+        tracing::info!("Consul agent running!");
+        if self.config.dev && !self.config.log.json && !self.config.log.to_stderr {
             // Ignore the error: stdout may be closed.
             let _ = io::stdout().write_all(banner(&self.config, &program_name()).as_bytes());
         }
+        Ok(())
     }
 }
 
@@ -117,11 +125,16 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
     }
 }
 
-fn try_run(sources: ConfigSources, demo: Option<RaftKvDemoConfig>) -> anyhow::Result<()> {
+fn try_run(mut sources: ConfigSources, demo: Option<RaftKvDemoConfig>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let hangup = runtime.block_on(async { lifecycle::catch_signals() })?;
     let watcher = ConfigWatcher::new(&sources);
     let mut config = sources.load()?;
+    let ports_file = config.ports_file.as_deref().map(PortsFile::prepare).transpose()?;
+    if let Some(file) = &ports_file {
+        sources.environment.insert("ports".to_owned(), file.defaults());
+        config = sources.load()?;
+    }
     config.raft_kv_demo = demo;
     let monitors = Monitors::default();
     let log_level = lifecycle::start_logging(&config.log, &monitors)?;
@@ -148,6 +161,7 @@ fn try_run(sources: ConfigSources, demo: Option<RaftKvDemoConfig>) -> anyhow::Re
             log_level: log_level.clone(),
             monitors,
             watches: Watches::default(),
+            ports_file,
         }))
         .await
     });

@@ -1,4 +1,4 @@
-//! Sets up logging as text or JSON to stderr, to `/v1/agent/monitor` clients, and optionally to a file and syslog.
+//! Sets up logging as text or JSON to stdout, to `/v1/agent/monitor` clients, and optionally to a file and syslog.
 //! The log level can be changed at runtime, and each monitor client has its own level.
 
 use std::io;
@@ -59,7 +59,11 @@ pub(crate) fn start(settings: &LogSettings, monitors: &Monitors) -> Result<LogLe
             }))
         }
     };
-    let mut outputs = vec![format_layer(settings.json, std::io::stderr)];
+    let mut outputs = vec![if settings.to_stderr {
+        format_layer(settings.json, io::stderr)
+    } else {
+        format_layer(settings.json, io::stdout)
+    }];
     outputs.extend(file);
     let syslog = settings.syslog_facility.map(Syslog::start).transpose();
     let syslog = syslog
