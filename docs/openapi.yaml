@@ -1020,6 +1020,49 @@ paths:
         "500": {$ref: "#/components/responses/ServerError"}
         "503": {$ref: "#/components/responses/Unavailable"}
 
+  /v1/locks/ended:
+    get:
+      operationId: getLastHolder
+      tags: [Locks]
+      summary: Explain how the last holder of a lock ended (extension)
+      description: The list is empty without `key:read`. `Name`, `Node` and `SessionEnding` need `session:read`.
+      parameters:
+        - name: key
+          in: query
+          required: true
+          schema: {type: string, minLength: 1}
+        - $ref: "#/components/parameters/index"
+        - $ref: "#/components/parameters/wait"
+        - $ref: "#/components/parameters/stale"
+        - $ref: "#/components/parameters/consistent"
+        - $ref: "#/components/parameters/max_stale"
+        - $ref: "#/components/parameters/cached"
+        - $ref: "#/components/parameters/Last-Event-ID"
+        - $ref: "#/components/parameters/dc"
+        - $ref: "#/components/parameters/pretty"
+      responses:
+        "200":
+          description: The ending of the last holder, if it is known.
+          headers:
+            X-Consul-Index: {$ref: "#/components/headers/X-Consul-Index"}
+            X-Consul-KnownLeader: {$ref: "#/components/headers/X-Consul-KnownLeader"}
+            X-Consul-LastContact: {$ref: "#/components/headers/X-Consul-LastContact"}
+            X-Consul-Query-Backend: {$ref: "#/components/headers/X-Consul-Query-Backend"}
+            X-Consul-Results-Filtered-By-ACLs: {$ref: "#/components/headers/X-Consul-Results-Filtered-By-ACLs"}
+          content:
+            application/json:
+              schema:
+                type: array
+                maxItems: 1
+                items: {$ref: "#/components/schemas/LockEnding"}
+            text/event-stream:
+              schema: {$ref: "#/components/schemas/EventStream"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "429": {$ref: "#/components/responses/TooManyRequests"}
+        "500": {$ref: "#/components/responses/ServerError"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
   /v1/locks/times:
     get:
       operationId: readRemainingTimes
@@ -2514,6 +2557,26 @@ components:
 
     # Transactions
 
+    LockEnding:
+      type: object
+      required: [Key, Session, EndIndex, EndTime, Reason, Detail]
+      additionalProperties: false
+      properties:
+        Key: {type: string}
+        Session: {$ref: "#/components/schemas/Uuid"}
+        Name: {type: string}
+        Node: {type: string}
+        EndIndex: {$ref: "#/components/schemas/Uint64"}
+        EndTime:
+          description: The time on a server's clock, or null if no running server saw the ending.
+          type: [string, "null"]
+          format: date-time
+        Reason: {enum: [released, key-deleted, session-ended]}
+        Detail:
+          description: The cause as a phrase for people. Its wording may change.
+          type: string
+        SessionEnding: {$ref: "#/components/schemas/SessionEnding"}
+
     SessionEnding:
       type: object
       required: [ID, Name, Node, TTL, Behavior, LockDelay, EndIndex, EndTime, Reason, Detail, Locks, LocksOmitted]
@@ -2533,7 +2596,8 @@ components:
           type: [string, "null"]
           format: date-time
         Reason:
-          enum: [destroyed, expired, check-critical, check-deregistered, node-failed, node-left, node-removed, node-renamed, restored]
+          enum: [destroyed, expired, key-deleted, check-critical, check-deregistered, node-failed, node-left, node-removed,
+            node-renamed, restored]
         Detail:
           description: The reason as a phrase for people. Its wording may change.
           type: string

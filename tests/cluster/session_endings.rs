@@ -57,7 +57,54 @@ fn endings_survive_a_failover_and_a_rolling_restart() -> Result<()> {
                 "{ending}"
             );
             await_ending(cluster.server(number), &failed)?;
+            wait_until(
+                "the server to know the last holder, with its time",
+                TIMEOUT,
+                || {
+                    let holders = cluster
+                        .server(number)
+                        .get("/v1/locks/ended?stale&key=a")?
+                        .json()?;
+                    Ok(
+                        (holders[0]["Session"] == destroyed && holders[0]["EndTime"].is_string())
+                            .then_some(()),
+                    )
+                },
+            )?;
         }
+        Ok(())
+    })
+}
+
+#[test]
+fn expiry_after_a_lost_quorum_names_the_outage() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let leader = cluster.await_leader(&[0, 1, 2])?;
+        let holder = Cli::lictor(cluster.server(leader))?;
+        let id = hold(cluster.server(leader), r#"{"TTL": "10s", "NodeChecks": []}"#, "k")?;
+        for follower in cluster.others(leader) {
+            cluster.server_mut(follower).kill()?;
+        }
+        // This write gives the old leader the longest log, so that it is elected again. It fails after some seconds.
+        ensure!(cluster.server(leader).put("/v1/kv/other", "")?.status >= 500);
+        ensure!(
+            cluster
+                .server(leader)
+                .put(&format!("/v1/session/renew/{id}"), "")?
+                .status
+                >= 500
+        );
+
+        let follower = cluster.others(leader)[0];
+        cluster.server_mut(follower).relaunch()?;
+
+        let ending = await_ending(cluster.server(leader), &id)?;
+        let text = holder.output(&["locks", "k"])?;
+        ensure!(ending["Reason"] == "expired", "{ending}");
+        ensure!(
+            text.contains("because the cluster had no leader for at least"),
+            "{text}"
+        );
         Ok(())
     })
 }

@@ -470,7 +470,7 @@ fn sample_request(path: &str, method: &str, session: &str, query: &str) -> (Stri
         "/v1/agent/service/maintenance/" => format!("{path}web?enable=false"),
         "/v1/query/" => format!("{path}{query}"),
         "/v1/session/renew/" | "/v1/session/destroy/" => format!("{path}{session}"),
-        "/v1/acl/explain" | "/v1/kv-watch" | "/v1/locks/times" => format!("{path}?key=a"),
+        "/v1/acl/explain" | "/v1/kv-watch" | "/v1/locks/ended" | "/v1/locks/times" => format!("{path}?key=a"),
         "/mod/v2/leader/" if method != "GET" => format!("{path}a?name=x"),
         _ if id_paths.iter().any(|suffix| path.ends_with(suffix)) => format!("{path}{id}"),
         _ if path.contains("/check/") && path.ends_with('/') => format!("{path}service:web"),

@@ -142,7 +142,7 @@ fn paths(fixture: &AclFixture) -> Vec<String> {
 
 /// Additional read requests to check for leaks. Their query parameters select other response formats for
 /// keys, locks and lists.
-const PARAMETERIZED_READS: [&str; 27] = [
+const PARAMETERIZED_READS: [&str; 28] = [
     "/v1/kv/secret?raw",
     "/v1/kv/secret?explain",
     "/v1/kv/secret?novalue",
@@ -165,6 +165,7 @@ const PARAMETERIZED_READS: [&str; 27] = [
     "/v1/kv-watch?prefix=",
     "/v1/kv-watch?prefix=&changed&index=2&wait=1ms",
     "/v1/kv-watch?key=secret&key=open",
+    "/v1/locks/ended?key=secret",
     "/v1/locks/times?key=secret&fair-lock=secret&fair-lock=open",
     "/v1/event/list?name=secret",
     "/v1/catalog/services?filter=ServiceName+!=+x",

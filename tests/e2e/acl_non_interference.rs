@@ -51,6 +51,7 @@ const PROBES: &[&str] = &[
     "/v1/{locks,fair-locks}?prefix={pub,sec}",
     "/v1/session/ended",
     "/v1/kv-usage/{,pub/,pub/sec/,sec/}{,?depth=3}",
+    "/v1/locks/ended?key=sec/a",
     "/v1/locks/times?key=sec/a&fair-lock=sec-lock",
     "/v1/session/node/{pub-host,sec-host}",
     "/v1/kv/{pub/a/1,pub/sec/x,sec/a}{,?raw,?explain}",

@@ -311,3 +311,138 @@ fn session_commands_say_why_a_session_ended() -> Result<()> {
     );
     Ok(())
 }
+
+fn last_holder(server: &Server, key: &str) -> Result<Value> {
+    server.get(&format!("/v1/locks/ended?key={key}"))?.entry()
+}
+
+#[test]
+fn deleted_key_is_the_recorded_cause_even_if_the_next_holder_has_come_and_gone() -> Result<()> {
+    let server = Server::start()?;
+    for (key, deletion) in [("a", "/v1/kv/a"), ("tree/b", "/v1/kv/tree/?recurse")] {
+        let id = hold(&server, &json!({"Name": "job"}), &[key])?;
+        assert!(server.client().delete(deletion)?.is_true());
+        let deleted = last_holder(&server, key)?;
+        let next = hold(&server, &json!({}), &[key])?;
+        server.put(&format!("/v1/kv/{key}?release={next}"), "")?;
+
+        for id in [&id, &next] {
+            server.put(&format!("/v1/session/destroy/{id}"), "")?;
+        }
+
+        assert_eq!(
+            (&deleted["Reason"], &deleted["Session"], &deleted["Name"]),
+            (&json!("key-deleted"), &json!(id), &json!("job"))
+        );
+        let (lost, released) = (ending(&server, &id)?, last_holder(&server, key)?);
+        assert_eq!(
+            (&lost["Reason"], &lost["Locks"]),
+            (&json!("key-deleted"), &json!([key]))
+        );
+        assert_eq!(
+            (&released["Reason"], &released["Session"]),
+            (&json!("released"), &json!(next))
+        );
+        assert_eq!(ending(&server, &next)?["Reason"], "destroyed");
+    }
+    Ok(())
+}
+
+#[test]
+fn failed_transaction_and_regular_releases_are_not_recorded_as_deletions() -> Result<()> {
+    let server = Server::start()?;
+    let id = hold(&server, &json!({}), &["k"])?;
+    let ops = json!([{"KV": {"Verb": "delete", "Key": "k"}}, {"KV": {"Verb": "get", "Key": "missing"}}]);
+
+    assert_eq!(server.put("/v1/txn", ops.to_string())?.status, 409);
+    for slots in ["-n=1", "-n=2"] {
+        Cli::lictor(&server)?.output(&["lock", slots, "job", "true"])?;
+    }
+
+    assert_eq!(server.get("/v1/locks/ended?key=k")?.json()?, json!([]));
+    assert_eq!(server.get("/v1/locks/ended")?.status, 400);
+    server.put(&format!("/v1/session/destroy/{id}"), "")?;
+    let endings = server.get("/v1/session/ended")?.text();
+    assert_eq!(endings.matches("a client destroyed the session").count(), 3);
+    assert!(!endings.contains("key-deleted"), "{endings}");
+    Ok(())
+}
+
+#[test]
+fn locks_command_shows_how_the_last_holder_ended() -> Result<()> {
+    let server = Server::start()?;
+    let cli = Cli::lictor(&server)?;
+    let holder = cli.start(&["lock", "-name=backup", "jobs/x", "exec sleep 600"])?;
+    wait_until("the lock to be held", TIMEOUT, || {
+        Ok(server.get("/v1/locks")?.text().contains("jobs/x").then_some(()))
+    })?;
+    register(&server, "n", "passing")?;
+    hold(
+        &server,
+        &json!({"Node": "n", "NodeChecks": ["disk"], "LockDelay": "0s"}),
+        &["db"],
+    )?;
+
+    server.client().delete("/v1/kv/jobs/x/.lock")?;
+    holder.wait()?;
+    register(&server, "n", "critical")?;
+    hold(&server, &json!({}), &["db"])?;
+
+    let deleted = cli.output(&["locks", "jobs/x"])?;
+    assert!(
+        deleted.starts_with("Last holder of jobs/x/.lock: session ") && deleted.contains("(backup) on "),
+        "{deleted}"
+    );
+    assert!(
+        deleted.ends_with(": the key was deleted while it was locked\n"),
+        "{deleted}"
+    );
+    let sessions = cli.output(&["session", "list", "-ended"])?;
+    assert!(sessions.contains("the key of its lock was deleted"), "{sessions}");
+    let failed = cli.output(&["locks", "db"])?;
+    assert!(
+        failed.contains("Previous holder of db") && failed.ends_with("check disk became critical\n"),
+        "{failed}"
+    );
+    let listed: Value = serde_json::from_str(&cli.output(&["locks", "-format=json", "db"])?)?;
+    assert_eq!(
+        listed[0]["LastHolder"]["SessionEnding"]["Reason"],
+        "check-critical"
+    );
+    Ok(())
+}
+
+#[test]
+fn last_holder_needs_key_read_and_its_session_needs_session_read() -> Result<()> {
+    let server = start_with_acls()?;
+    let id = hold(&server, &json!({"Name": "private"}), &["k"])?;
+    manage(&server, &format!("/v1/session/destroy/{id}"), "")?;
+    let read = |name, rules| {
+        request_as(
+            &server,
+            &create_token(&server, name, rules)?,
+            "GET",
+            "/v1/locks/ended?key=k",
+        )
+    };
+
+    let stranger = read("sessions", r#"session_prefix "" { policy = "read" }"#)?;
+    let reader = read("keys", r#"key "k" { policy = "read" }"#)?;
+
+    assert_eq!((stranger.json()?, stranger.index()?), (json!([]), 1));
+    assert_eq!(reader.entry()?["Detail"], "the session ended");
+    assert!(!reader.text().contains("private") && !reader.text().contains("Node"));
+    Ok(())
+}
+
+#[test]
+fn restore_is_recorded_as_the_end_of_the_holders_that_it_removes() -> Result<()> {
+    let server = Server::start()?;
+    let snapshot = server.get("/v1/snapshot")?.body;
+    hold(&server, &json!({}), &["k"])?;
+
+    assert_eq!(server.put("/v1/snapshot", snapshot)?.status, 200);
+
+    assert_eq!(last_holder(&server, "k")?["SessionEnding"]["Reason"], "restored");
+    Ok(())
+}

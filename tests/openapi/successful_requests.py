@@ -116,6 +116,7 @@ def sessions_and_locks():
     call("GET /v1/locks")
     call(f"PUT /v1/session/destroy/{holder}")
     call(f"GET /v1/session/ended?session={holder}")
+    call("GET /v1/locks/ended?key=app/lock")
     call(f"PUT /v1/kv/app/lock?acquire={waiter}&explain")
     call("GET /v1/locks")
     call("POST /mod/v2/lock/report?ttl=60", data={"value": "worker-1"})

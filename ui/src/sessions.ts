@@ -58,6 +58,14 @@ export function findDelayCause(lock: Lock, endings: SessionEnding[]): SessionEnd
   return candidates.find(({ Locks }) => Locks.includes(lock.Key)) ?? (incomplete.length === 1 ? incomplete[0] : undefined);
 }
 
+/** The record of how the last holder of a lock ended. `Name` and `Node` need `session:read`. */
+export type LockEnding = { Session: string; Name?: string; Node?: string; EndIndex: number; EndTime: string | null; Reason: string; Detail: string };
+
+/** Returns null if the server has no record, or does not keep any. */
+export async function readLockEnding(key: string, signal: AbortSignal): Promise<LockEnding | null> {
+  return parseExtension<LockEnding>(await request("/v1/locks/ended", { query: { key }, signal }))?.[0] ?? null;
+}
+
 /** A key that is locked or in its lock-delay. `Session` is empty during a lock-delay. */
 export type Lock = {
   Key: string;

@@ -145,3 +145,22 @@ test("a lock-delay names the ending that caused it, although several sessions en
   await pane().getByText("The lock-delay started when session one ended, because node doomed was removed from the catalog.").waitFor();
   assert.deepEqual(await appearanceProblems(page, "lock-delay"), []);
 });
+
+test("a key's page says how its last holder ended, even after the key was deleted", async () => {
+  const [first, second] = [await server.session({ Name: "nightly", LockDelay: "0s" }), await server.session({ Name: "manual" })];
+  await server.put("handed-over", "", `?acquire=${first}`);
+  await page.goto(`${server.base}/ui/keys?key=handed-over`);
+  await link("Show waiters").waitFor();
+
+  await server.request("PUT", `/v1/session/destroy/${first}`);
+  await pane().getByText(/^Last holder: nightly on alpha, until .*, when a client destroyed the session\.$/).waitFor();
+  await server.put("handed-over", "", `?acquire=${second}`);
+  await pane().getByText(/^Previous holder: nightly/).waitFor();
+  await server.request("DELETE", "/v1/kv/handed-over");
+
+  const deleted = pane().getByText(/^Last holder: manual on alpha, until .*, when the key was deleted while it was locked\.$/);
+  await deleted.waitFor();
+  assert.deepEqual(await appearanceProblems(page, "last-holder"), []);
+  await open({ key: "handed-over" });
+  await deleted.waitFor();
+});

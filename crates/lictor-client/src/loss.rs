@@ -95,7 +95,7 @@ pub struct Destroyer {
 
 impl fmt::Display for SessionEnding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.destroyed_by {
+        match self.destroyed_by.as_ref().filter(|_| self.reason == "destroyed") {
             Some(destroyer) => write!(f, "session {} was destroyed by {destroyer}", self.id),
             None => write!(f, "session {} ended because {}", self.id, self.detail),
         }

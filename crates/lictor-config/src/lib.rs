@@ -43,7 +43,8 @@ pub use load::{ConfigFormat, ConfigSources, DefinitionValidators, InvalidDefinit
 pub use runtime_config::{
     AclConfig, AgentTokens, AuditConfig, AutopilotSettings, DataDir, DownPolicy, KeyPairFiles, Limits,
     LogFileSettings, LogSettings, PeerAuthKeys, PeerTls, Ports, RaftKvDemoConfig, RateLimitMode,
-    RequestLimits, RequestSettings, RetryJoin, RuntimeConfig, StorageSettings, TlsFiles, WanSettings,
+    RequestLimits, RequestSettings, RetryJoin, RuntimeConfig, StatusFiles, StorageSettings, TlsFiles,
+    WanSettings,
 };
 pub use telemetry::TelemetrySettings;
 pub use tls::{CertificateLoadError, read_pem};

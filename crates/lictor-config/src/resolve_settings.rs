@@ -20,7 +20,8 @@ use crate::addr::{
 use crate::error::ConfigError;
 use crate::merged_config::MergedConfig;
 use crate::runtime_config::{
-    AutopilotSettings, DataDir, LogSettings, Ports, RequestSettings, RetryJoin, RuntimeConfig, WanSettings,
+    AutopilotSettings, DataDir, LogSettings, Ports, RequestSettings, RetryJoin, RuntimeConfig, StatusFiles,
+    WanSettings,
 };
 use crate::tls;
 use crate::watches::WatchConfig;
@@ -113,8 +114,7 @@ pub(crate) fn resolve(
         checks: merged.list("checks"),
         watches: watches(&merged)?,
         log: log(&merged)?,
-        pid_file: merged.path("pid_file"),
-        ports_file: ports_file(&merged, dev)?,
+        status_files: status_files(&merged, dev)?,
         unsupported_keys,
         warnings,
         merged,
@@ -128,13 +128,12 @@ fn primary_datacenter(merged: &MergedConfig, own: &str) -> Result<String> {
         .unwrap_or_else(|| own.to_owned()))
 }
 
-fn ports_file(merged: &MergedConfig, dev: bool) -> Result<Option<std::path::PathBuf>> {
-    match merged.path("ports_file") {
-        Some(_) if !dev => {
-            invalid("ports_file: requires -dev, because other agents need ports that outlast a restart")
-        }
-        path => Ok(path),
+fn status_files(merged: &MergedConfig, dev: bool) -> Result<StatusFiles> {
+    let (pid, ports) = (merged.path("pid_file"), merged.path("ports_file"));
+    if ports.is_some() && !dev {
+        return invalid("ports_file: requires -dev, because other agents need ports that outlast a restart");
     }
+    Ok(StatusFiles { pid, ports })
 }
 
 fn log(merged: &MergedConfig) -> Result<LogSettings> {

@@ -144,10 +144,8 @@ pub struct RuntimeConfig {
     pub watches: Vec<WatchConfig>,
     /// Log settings.
     pub log: LogSettings,
-    /// Path of the PID file.
-    pub pid_file: Option<PathBuf>,
-    /// The file in which a development server reports the free ports that it has chosen.
-    pub ports_file: Option<PathBuf>,
+    /// The files that describe the running process.
+    pub status_files: StatusFiles,
     /// Keys that were set but belong to features that Lictor does not implement.
     pub unsupported_keys: Vec<String>,
     /// Warnings about ignored settings that [`Self::unsupported_keys`] does not cover, one log line each.
@@ -171,6 +169,15 @@ impl RuntimeConfig {
         });
         keys.map(|(name, _)| name).collect()
     }
+}
+
+/// The files that exist while the agent runs, for the program that started it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StatusFiles {
+    /// The file that holds the process ID.
+    pub pid: Option<PathBuf>,
+    /// The file in which a development server reports the free ports that it has chosen.
+    pub ports: Option<PathBuf>,
 }
 
 /// The location of the agent's persistent data.

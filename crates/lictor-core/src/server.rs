@@ -448,6 +448,7 @@ impl<R: LogReader> Server<R> {
             if self.role == Role::NoLeader && lasted > OUTAGE_MIN {
                 let lasted_ms = MonoTime::from_elapsed(lasted).0;
                 self.timers.with_keys(|keys| keys.record_outage(lasted_ms));
+                self.timers.with(|sessions| sessions.record_outage(lasted_ms));
             }
             self.role = role;
             self.actions.push(Action::SetRole(role));

@@ -6,6 +6,7 @@
 //! applied, and returns the session to the follower.
 
 pub(crate) mod endings;
+mod last_holders;
 pub(crate) mod remaining_ttl;
 
 use std::fmt;

@@ -137,6 +137,11 @@ impl SessionManager {
         self.sessions.expired(now, max)
     }
 
+    /// Records that the cluster had no leader for at least `lasted_ms` before this one. Only [`Self::silence`] depends on it.
+    pub fn record_outage(&mut self, lasted_ms: u64) {
+        self.sessions.outage_ms = self.sessions.outage_ms.max(lasted_ms);
+    }
+
     /// Returns the time since a session's timer last started, or `None` if the session has no timer.
     pub fn silence(&self, id: SessionId, now: MonoTime) -> Option<SessionSilence> {
         self.sessions.silence(id, now)

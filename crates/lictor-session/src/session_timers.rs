@@ -57,6 +57,8 @@ pub(crate) struct SessionTimers {
     /// session's real deadline.
     by_id: DeadlineQueue<SessionId, SessionTimer>,
     stall: StallDetector,
+    /// The least time for which the cluster had no leader before these timers started.
+    pub(crate) outage_ms: u64,
 }
 
 #[derive(Debug)]
@@ -88,6 +90,7 @@ impl SessionTimers {
                 )
             })),
             stall: StallDetector::new(now),
+            outage_ms: 0,
         }
     }
 
@@ -179,6 +182,11 @@ impl SessionTimers {
         self.by_id.get(&id).map(|session| SessionSilence {
             ms: now.plus_ms(session.ttl.lifetime_ms()).ms_since(session.deadline),
             since: session.since.into(),
+            outage_ms: if session.since == SilenceStart::Takeover {
+                self.outage_ms
+            } else {
+                0
+            },
         })
     }
 

@@ -68,6 +68,7 @@ struct Savepoint {
     dirty: usize,
     writes: usize,
     endings: usize,
+    lock_endings: usize,
 }
 
 impl<'a> Apply<'a> {
@@ -216,6 +217,7 @@ impl<'a> Apply<'a> {
             dirty: self.effects.dirty.len(),
             writes: self.effects.writes.len(),
             endings: self.effects.endings.len(),
+            lock_endings: self.effects.lock_endings.len(),
         }
     }
 
@@ -225,6 +227,7 @@ impl<'a> Apply<'a> {
         self.effects.dirty.truncate(savepoint.dirty);
         self.effects.writes.truncate(savepoint.writes);
         self.effects.endings.truncate(savepoint.endings);
+        self.effects.lock_endings.truncate(savepoint.lock_endings);
         self.dirty_rows.clear();
         self.released_keys.clear();
         self.nodes_with_dirty_services.clear();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use lictor_proto::SessionId;
-use lictor_proto::v1::{CheckRow, NodeRow, ServiceRow, SessionEnding};
+use lictor_proto::v1::{CheckRow, LockEnding, NodeRow, ServiceRow, SessionEnding};
 
 use crate::{KvFields, KvRow, KvWriteDetails, QueueLease, QueueOutcome, Table, TableRow, Value};
 
@@ -137,6 +137,8 @@ pub struct Effects {
     pub writes: Vec<RowWrite>,
     /// The sessions that ended, in log order. Their times are not set.
     pub endings: Vec<SessionEnding>,
+    /// The KV locks that lost their holder, in log order. Their times are not set.
+    pub lock_endings: Vec<LockEnding>,
 }
 
 impl Effects {
@@ -146,6 +148,7 @@ impl Effects {
         self.dirty.clear();
         self.writes.clear();
         self.endings.clear();
+        self.lock_endings.clear();
     }
 }
 

@@ -1,8 +1,8 @@
-//! Describes why a session ended. The descriptions are effects of commands, and no part of the state.
+//! Describes why a session or a lock ended. The descriptions are effects of commands, and no part of the state.
 
 use bytes::Bytes;
-use lictor_proto::lock_session_name;
-use lictor_proto::v1::{CheckRow, SessionEndReason, SessionEnding, SessionRow};
+use lictor_proto::v1::{CheckRow, LockEndReason, LockEnding, SessionEndReason, SessionEnding, SessionRow};
+use lictor_proto::{SessionId, lock_session_name};
 
 use crate::State;
 use crate::cmd::effective_delay_ms;
@@ -13,6 +13,8 @@ const TEXT_MAX_BYTES: usize = 256;
 /// Maximum number of keys in an ending, and their total length.
 const LOCKS_MAX: usize = 16;
 const LOCKS_MAX_BYTES: usize = 2048;
+/// The ending of a lock with a longer key is not recorded.
+const LOCK_KEY_MAX_BYTES: usize = 1024;
 
 /// Returns an ending that holds only its reason.
 pub(crate) fn cause(reason: SessionEndReason) -> SessionEnding {
@@ -77,6 +79,41 @@ impl State {
             ..cause
         }
     }
+
+    /// Describes how session `id` stops holding `key` at `index`. `reason` applies only if the session still exists.
+    pub(crate) fn lock_ending(
+        &self,
+        key: &[u8],
+        id: SessionId,
+        index: u64,
+        reason: LockEndReason,
+    ) -> Option<LockEnding> {
+        if key.len() > LOCK_KEY_MAX_BYTES {
+            return None;
+        }
+        let session = self.sessions.get(&id.0);
+        let reason = match (session, reason) {
+            (None, _) => LockEndReason::SessionEnded,
+            // A contender leaves a semaphore by deleting the key that is named after its session.
+            (_, LockEndReason::KeyDeleted) if key.ends_with(id.to_string().as_bytes()) => {
+                LockEndReason::Released
+            }
+            (_, reason) => reason,
+        };
+        // A truncated node name could not be checked against ACL rules.
+        let session = session.filter(|row| row.node.len() <= TEXT_MAX_BYTES);
+        Some(LockEnding {
+            key: Bytes::copy_from_slice(key),
+            session: Bytes::copy_from_slice(&id.0),
+            name: session
+                .map(|row| truncated(&lock_session_name::shorten(&row.name)))
+                .unwrap_or_default(),
+            node: session.map(|row| row.node.clone()).unwrap_or_default(),
+            index,
+            at_ms: 0,
+            reason: reason.into(),
+        })
+    }
 }
 
 /// Removes the query from each URL in a check's output. A query may contain a token, and endings are logged.
@@ -103,8 +140,6 @@ fn without_queries(output: &str) -> String {
 }
 
 fn truncated(text: &str) -> String {
-    let kept = text
-        .char_indices()
-        .take_while(|(at, next)| at + next.len_utf8() <= TEXT_MAX_BYTES);
-    kept.map(|(_, next)| next).collect()
+    let end = (0..=text.len().min(TEXT_MAX_BYTES)).rfind(|end| text.is_char_boundary(*end));
+    text[..end.unwrap_or_default()].to_owned()
 }

@@ -17,6 +17,7 @@ import { drafts } from "./unsaved-edits";
 import { Editor } from "./key-editor";
 import { KeyHistory } from "./key-history";
 import { IRREVERSIBLE, removeIfUnchanged } from "./keys";
+import { LastHolder } from "./session-endings";
 
 type EntryState = { entry?: Entry | null; error?: string; refresh: () => Promise<Entry | null> };
 
@@ -92,6 +93,7 @@ export function EntryPane({ name, prefix, query, sessions }: PaneProps): JSX.Ele
         </nav>
       )}
       {!isEditing && isHistory && entry !== undefined && <KeyHistory name={name} live={entry} canWrite={canWrite} refresh={refresh} />}
+      {!isEditing && !isHistory && entry !== undefined && <LastHolder key={name} name={name} version={entry?.modifyIndex} isHeld={Boolean(entry?.session)} />}
       {!isEditing && !isHistory && entry === null && (
         <EmptyState title="Key not found">
           {canWrite && <p><button type="button" class="primary" onClick={edit}>Create key</button></p>}

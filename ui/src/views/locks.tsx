@@ -17,7 +17,7 @@ import {
   useFairLocks, useLocks, useSessionEndings, useSessions,
 } from "../sessions";
 import { type Deadlines, type Targets, useDeadlines } from "../expiry-times";
-import { EndingDetails, EndingRow } from "./session-endings";
+import { EndingDetails, EndingRow, LastHolder } from "./session-endings";
 
 const column = (name: string, className: string) => ({ name, class: `col-${className}` });
 const LOCK_COLUMNS = [
@@ -271,7 +271,9 @@ function LockPane({ name, lock, commands, isFiltered, sessions, cause, deadlines
           {commands.map((id) => <li><span class="position">–</span>{describe(id)}<span class="muted">lock command, in no order</span></li>)}
         </ol>
       )}
-      {cause && <p>The lock-delay started when session <SessionLink session={cause} /> ended, because {cause.Detail}.</p>}
+      {cause
+        ? <p>The lock-delay started when session <SessionLink session={cause} /> ended, because {cause.Detail}.</p>
+        : <LastHolder key={name} name={name} version={lock?.ModifyIndex} isHeld={Boolean(lock?.Session)} />}
       {lock && waiters.length + commands.length === 0 && <p class="muted">No session is in the queue. Clients that retry or watch the key are not listed.</p>}
     </SidePane>
   );

@@ -1,9 +1,10 @@
-// Sessions that have ended: a row of their list, and the details of why one ended.
+// Sessions that have ended: a row of their list, the details of why one ended, and the last holder of a lock.
 import type { JSX } from "preact";
+import { useEffect, useState } from "preact/hooks";
 import { Icon } from "../components/icons";
 import { Chip, CopyButton, Detail, formatTime, Notice, shortId } from "../components/primitives";
 import { viewUrl } from "../router";
-import { displayName, formatLockDelay, type SessionEnding } from "../sessions";
+import { displayName, formatLockDelay, type LockEnding, readLockEnding, type SessionEnding } from "../sessions";
 
 export function EndingRow({ ending }: { ending: SessionEnding }): JSX.Element {
   return (
@@ -37,11 +38,29 @@ export function EndingDetails({ ending }: { ending: SessionEnding }): JSX.Elemen
         <Detail name="Lock-delay">{formatLockDelay(ending.LockDelay)}</Detail>
       </dl>
       {ending.CheckOutput && <><h2>Output of the check</h2><pre class="value" tabIndex={0}>{ending.CheckOutput}</pre></>}
-      <h2>{locks.length === 0 && !ending.LocksOmitted ? "Held no locks" : ending.Behavior === "delete" ? "Deleted keys" : "Released locks"}</h2>
+      <h2>{locks.length === 0 && !ending.LocksOmitted ? "Held no locks" : ending.Behavior === "delete" || ending.Reason === "key-deleted" ? "Deleted keys" : "Released locks"}</h2>
       <ul class="plain">
         {locks.map((key) => <li><Icon name="lock" /><a class="mono" href={viewUrl("locks", { key })}>{key}</a></li>)}
         {ending.LocksOmitted && <li class="muted">Some keys are not listed, because there were too many or your token may not read them.</li>}
       </ul>
     </>
+  );
+}
+
+/** Says how the last holder of a lock ended. It reads the record again when `version` changes. */
+export function LastHolder({ name, version, isHeld }: { name: string; version: unknown; isHeld: boolean }): JSX.Element | null {
+  const [ending, setEnding] = useState<LockEnding | null>(null);
+  useEffect(() => {
+    const controller = new AbortController();
+    // The pane's own watch reports an outage. An earlier record may be out of date then, so it is hidden.
+    readLockEnding(name, controller.signal).then(setEnding, () => controller.signal.aborted || setEnding(null));
+    return () => controller.abort();
+  }, [name, version]);
+  return ending && (
+    <p class="last-holder">
+      {isHeld ? "Previous" : "Last"} holder:{" "}
+      <a href={viewUrl("locks", { session: ending.Session })}>{displayName({ ID: ending.Session, Name: ending.Name ?? "" })}</a>
+      {ending.Node && ` on ${ending.Node}`}, until {ending.EndTime ? formatTime(ending.EndTime) : `index ${ending.EndIndex}`}, when {ending.Detail}.
+    </p>
   );
 }

@@ -50,7 +50,7 @@ pub(crate) struct LockArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct LocksArgs {
-    /// Prefix of the keys and fair lock names to list. Default: all locks.
+    /// Prefix of the keys and fair lock names to list. Default: all locks. For a whole key, also shows how its last holder ended.
     pub(crate) prefix: Option<String>,
     /// Output format of the lock list.
     #[arg(long, value_enum, default_value_t)]

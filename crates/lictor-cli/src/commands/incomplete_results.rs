@@ -45,6 +45,31 @@ impl OutageReader {
         query: &[(&str, &str)],
         ui: &mut Ui<'_>,
     ) -> Result<(Vec<T>, AclHeaders), CommandError> {
+        let response = self
+            .get(path, query, ui)
+            .await?
+            .require_found()
+            .map_err(query_failed)?;
+        Ok((response.json().map_err(query_failed)?, (&response).into()))
+    }
+
+    /// Like [`Self::list`], but returns an empty list if the server is too old to have the endpoint.
+    pub(super) async fn list_if_supported<T: DeserializeOwned>(
+        &mut self,
+        path: &str,
+        query: &[(&str, &str)],
+        ui: &mut Ui<'_>,
+    ) -> Result<Vec<T>, CommandError> {
+        let response = self.get(path, query, ui).await?.require_found();
+        response.map_or(Ok(Vec::new()), |response| response.json().map_err(query_failed))
+    }
+
+    async fn get(
+        &mut self,
+        path: &str,
+        query: &[(&str, &str)],
+        ui: &mut Ui<'_>,
+    ) -> Result<ApiResponse, CommandError> {
         let request = || {
             query
                 .iter()
@@ -60,10 +85,7 @@ impl OutageReader {
             self.fall_back(ui)?;
             response = self.client.send(request()).await;
         }
-        let response = response
-            .and_then(ApiResponse::require_found)
-            .map_err(query_failed)?;
-        Ok((response.json().map_err(query_failed)?, (&response).into()))
+        response.map_err(query_failed)
     }
 
     fn fall_back(&mut self, ui: &mut Ui<'_>) -> CommandResult {

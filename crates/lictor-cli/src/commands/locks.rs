@@ -14,7 +14,7 @@ use super::kv::{count, printable};
 use super::lock::contended_key;
 use super::session::endings;
 use super::table_output::print_table;
-use super::{CommandResult, Ui, print_json};
+use super::{CommandError, CommandResult, Ui, print_json};
 use crate::args::OutputFormat;
 use crate::args::lock::LocksArgs;
 use crate::args::units::format_duration;
@@ -90,6 +90,8 @@ struct LockStatus {
     lock_delay_left_ms: Option<u64>,
     /// The ending of the session that caused the lock-delay.
     ending: Option<Value>,
+    /// How the previous holder ended, if the argument names this lock.
+    last_holder: Option<Value>,
 }
 
 /// A holder or waiter: a session, or an entry of a fair lock with its index and value.
@@ -129,12 +131,70 @@ pub(crate) async fn run(args: &LocksArgs, ui: &mut Ui<'_>) -> CommandResult {
     {
         ui.warn(format_args!("Warning: Some remaining times are unknown: {error}"))?;
     }
+    let last_holders = last_holders(&mut reader, query[0].1, ui).await?;
+    for lock in locks.iter_mut().filter(|lock| lock.r#type == LockType::Kv) {
+        lock.last_holder = last_holders
+            .iter()
+            .find(|holder| holder["Key"] == *lock.key)
+            .cloned();
+    }
     match args.format {
         OutputFormat::Json => print_json(ui, &locks)?,
         OutputFormat::Pretty if locks.is_empty() => ui.warn("No locks found.")?,
         OutputFormat::Pretty => print_locks(&locks, ui)?,
     }
+    for holder in last_holders
+        .iter()
+        .filter(|_| matches!(args.format, OutputFormat::Pretty))
+    {
+        let is_current = |lock: &LockStatus| lock.holder.is_some() && holder["Key"] == *lock.key;
+        let separator = if locks.is_empty() { "" } else { "\n" };
+        ui.line(format_args!(
+            "{separator}{}",
+            describe_last_holder(holder, locks.iter().any(is_current))
+        ))?;
+    }
     warn_about_acls(&reader.client, acls, ui).await
+}
+
+/// Fetches how the last holder of `key` ended, and that of the key which `lictor lock` uses for the same argument.
+async fn last_holders(
+    reader: &mut OutageReader,
+    key: &str,
+    ui: &mut Ui<'_>,
+) -> Result<Vec<Value>, CommandError> {
+    let mut holders = Vec::new();
+    if !key.is_empty() {
+        for key in [key, &format!("{}/.lock", key.trim_end_matches('/'))] {
+            holders.extend(
+                reader
+                    .list_if_supported::<Value>("locks/ended", &[("key", key)], ui)
+                    .await?,
+            );
+        }
+    }
+    Ok(holders)
+}
+
+fn describe_last_holder(holder: &Value, is_held_again: bool) -> String {
+    let text = |name: &str| holder[name].as_str().filter(|text| !text.is_empty());
+    let field = |name| cell(text(name));
+    let which = if is_held_again { "Previous" } else { "Last" };
+    let name = text("Name")
+        .map(|_| format!(" ({})", field("Name")))
+        .unwrap_or_default();
+    let node = text("Node")
+        .map(|_| format!(" on {}", field("Node")))
+        .unwrap_or_default();
+    let time = text("EndTime").map_or_else(|| format!("index {}", holder["EndIndex"]), |_| field("EndTime"));
+    let cause = holder
+        .get("SessionEnding")
+        .map_or_else(|| field("Detail"), endings::explain);
+    format!(
+        "{which} holder of {}: session {}{name}{node}\n  Ended at {time}: {cause}",
+        field("Key"),
+        field("Session")
+    )
 }
 
 fn describe_kv_locks(locks: Vec<KvLock>, sessions: &[Session], endings: &[Value]) -> Vec<LockStatus> {

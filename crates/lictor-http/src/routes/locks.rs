@@ -1,5 +1,6 @@
 //! Handler for `GET /v1/locks`, which lists held locks, keys in a lock-delay, and their waiters.
 
+pub(crate) mod last_holder;
 pub(crate) mod remaining_time;
 
 use lictor_node::Topic;

@@ -95,6 +95,7 @@ const LISTED: &[Route] = &[
     route("/v1/session/list", &[Get], CLUSTER, to!(session::list)).filtered(),
     route("/v1/session/ended", &[Get], ANY_KEY, to!(session::list_ended)).filtered(),
     route("/v1/locks", &[Get], ANY_KEY, to!(locks::list)).filtered(),
+    route("/v1/locks/ended", &[Get], ANY_KEY, to!(locks::last_holder::get)).filtered(),
     route("/v1/locks/times", &[Get], ANY_KEY, to!(locks::remaining_time::get)).filtered(),
     route("/v1/status/leader", &[Get], STATUS, to!(status::leader)).one_row().enterprise(Skip),
     route("/v1/status/peers", &[Get], STATUS, to!(status::peers)).one_row().enterprise(Skip),

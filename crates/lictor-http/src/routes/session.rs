@@ -17,7 +17,7 @@ use crate::routes::blocking_query::Sharing;
 use crate::routes::blocking_query::{self, FnView, View};
 use crate::wire::json;
 
-mod endings;
+pub(super) mod endings;
 mod import_from_cluster;
 mod request;
 

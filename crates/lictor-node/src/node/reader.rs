@@ -12,6 +12,7 @@ use lictor_proto::v1::{
     ClusterHealthReport, NodeRow, RemainingTtlRequest, RemainingTtlsMessage, ResolveTokenReply, ServerRow,
     ValueHealth,
 };
+use lictor_proto::v1::{LockEnding, SessionEnding};
 use lictor_proto::{LogIndex, RaftId, SessionId};
 use lictor_state::{KvRow, Outcome, State, ValueError};
 use lictor_telemetry::MetricsEncoder;
@@ -191,8 +192,13 @@ impl NodeReader {
     }
 
     /// Returns the recent session endings that this server knows, newest first. They are not filtered by ACLs.
-    pub fn session_endings(&self) -> Vec<Arc<lictor_proto::v1::SessionEnding>> {
+    pub fn session_endings(&self) -> Vec<Arc<SessionEnding>> {
         self.subsystems().endings.list()
+    }
+
+    /// Returns how the last holder of a KV lock ended, if this server knows, and the ending of its session if that was the cause.
+    pub fn lock_ending(&self, key: &[u8]) -> Option<(Arc<LockEnding>, Option<Arc<SessionEnding>>)> {
+        self.subsystems().endings.of_lock(key)
     }
 
     /// Subscribes to future broadcasts from other servers. A client agent receives the broadcasts of all

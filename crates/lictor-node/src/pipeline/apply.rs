@@ -339,6 +339,7 @@ impl ApplyWorker {
             .apply_effects(&self.effects.events, through, self.replica.clock.now());
         self.lock_queues.waiters.record_grants(&self.effects.events);
         self.effects.events.clear();
+        self.endings.record_locks(&mut self.effects.lock_endings);
         self.endings.record(self.effects.endings.drain(..));
         self.replica.advance_read_watermark(applied);
         let old = self.replica.view.swap(Arc::new(self.state.clone()));

@@ -1,4 +1,4 @@
-//! Keeps the most recent session endings, and logs them on the leader.
+//! Keeps the most recent endings of sessions and locks, and logs those of sessions on the leader.
 //!
 //! Every server records the endings of the entries that it applies, in memory. A server that has restarted, loaded a
 //! Raft snapshot or lost its leader has missed some, or applied them late. It merges the lists of the other servers
@@ -10,12 +10,15 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use lictor_proto::v1::{SessionEndReason, SessionEnding, SessionEndingList, SilenceStart};
+use lictor_proto::v1::{
+    LockEndReason, LockEnding, SessionEndReason, SessionEnding, SessionEndingList, SilenceStart,
+};
 use lictor_proto::{RaftId, SessionId, go_compat, lock_session_name};
 use lictor_telemetry::LogLimiter;
 use parking_lot::Mutex;
 use prost::Message as _;
 
+use super::last_holders::LastHolders;
 use crate::published_state::Replica;
 use crate::transport::{Transport, rpc_kind};
 
@@ -37,6 +40,7 @@ pub(crate) struct SessionEndings {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
     lists: Mutex<[BoundedList; 3]>,
+    last_holders: Mutex<LastHolders>,
     logs: [LogLimiter; 3],
 }
 
@@ -45,7 +49,7 @@ pub(crate) struct SessionEndings {
 enum Severity {
     /// The session held no lock.
     Routine,
-    /// A client destroyed a session that held locks.
+    /// A client destroyed a session that held locks, or deleted the key of its lock.
     DestroyedHolder,
     /// A session that held locks ended in another way.
     LostLocks,
@@ -55,6 +59,7 @@ impl Severity {
     fn of(ending: &SessionEnding) -> Self {
         match ending.reason() {
             _ if ending.locks.is_empty() && !ending.has_more_locks => Self::Routine,
+            _ if ending.was_key_deleted => Self::DestroyedHolder,
             SessionEndReason::Destroyed => Self::DestroyedHolder,
             _ => Self::LostLocks,
         }
@@ -74,18 +79,27 @@ impl SessionEndings {
             replica: Arc::clone(replica),
             transport: Arc::clone(transport),
             lists: Mutex::default(),
+            last_holders: Mutex::default(),
             logs: LOG_LINES_MAX.map(|lines| LogLimiter::new(lines, LOG_PERIOD)),
         })
     }
 
-    /// Records the endings of entries that have just been applied.
+    /// Records the endings of locks in entries that have just been applied. Call it before [`Self::record`].
+    pub(crate) fn record_locks(&self, endings: &mut Vec<LockEnding>) {
+        if endings.is_empty() {
+            return;
+        }
+        let (at_ms, mut last_holders) = (self.now_ms(), self.last_holders.lock());
+        for ending in endings.drain(..) {
+            last_holders.record(LockEnding { at_ms, ..ending });
+        }
+    }
+
+    /// Records the endings of sessions in entries that have just been applied.
     pub(crate) fn record(&self, endings: impl IntoIterator<Item = SessionEnding>) {
         for mut ending in endings {
-            // Without a leader, this server is replaying its log, and the entry may be hours old.
-            if self.replica.leader().is_some() {
-                let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-                ending.at_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
-            }
+            ending.at_ms = self.now_ms();
+            self.relate_to_locks(&mut ending);
             if self.replica.raft_status.is_serving() {
                 self.log(&ending);
             }
@@ -99,14 +113,72 @@ impl SessionEndings {
         for list in &*self.lists.lock() {
             endings.extend(list.endings.values().cloned());
         }
-        endings.sort_by_key(|ending| std::cmp::Reverse(ending.index));
+        // A server that has missed the deletion of a key lists the same ending with another severity.
+        endings.sort_by(|a, b| (b.index, &a.id, b.was_key_deleted).cmp(&(a.index, &b.id, a.was_key_deleted)));
+        endings.dedup_by(|a, b| (a.index, &a.id) == (b.index, &b.id));
         endings
+    }
+
+    /// Returns how the last holder of `key` ended, and the ending of its session if that was the cause.
+    pub(crate) fn of_lock(&self, key: &[u8]) -> Option<(Arc<LockEnding>, Option<Arc<SessionEnding>>)> {
+        let lock = self.last_holders.lock().get(key)?;
+        let lists = self.lists.lock();
+        let sessions = lists.iter().flat_map(|list| list.endings.values());
+        let causes = sessions.filter(|ending| {
+            lock.reason() == LockEndReason::SessionEnded
+                && ending.id == lock.session
+                && ending.index <= lock.index
+        });
+        let session = causes.max_by_key(|ending| ending.index).cloned();
+        Some((lock, session))
     }
 
     /// Handles [`rpc_kind::SESSION_ENDINGS`].
     pub(crate) fn handle_request(&self) -> Bytes {
         let endings = self.list().into_iter().map(Arc::unwrap_or_clone).collect();
-        SessionEndingList { endings }.encode_to_vec().into()
+        let locks = self.last_holders.lock().list();
+        let lock_endings = locks.into_iter().map(Arc::unwrap_or_clone).collect();
+        SessionEndingList {
+            endings,
+            lock_endings,
+        }
+        .encode_to_vec()
+        .into()
+    }
+
+    /// Returns the Unix time, or 0 without a leader. This server is then replaying its log, and the entry may be hours old.
+    fn now_ms(&self) -> u64 {
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
+        self.replica.leader().map_or(0, |_| now_ms)
+    }
+
+    fn relate_to_locks(&self, ending: &mut SessionEnding) {
+        let mut last_holders = self.last_holders.lock();
+        let deleted_key = last_holders.end_session(&ending.id);
+        match ending.reason() {
+            // A restore frees locks without a command.
+            SessionEndReason::Restored => {
+                for key in &ending.locks {
+                    last_holders.merge(LockEnding {
+                        key: key.clone(),
+                        session: ending.id.clone(),
+                        index: ending.index,
+                        at_ms: ending.at_ms,
+                        reason: LockEndReason::SessionEnded.into(),
+                        ..LockEnding::default()
+                    });
+                }
+            }
+            // A holder whose key was deleted destroys its session, or stops renewing it. That is not why it lost the lock.
+            SessionEndReason::Destroyed | SessionEndReason::Expired
+                if Severity::of(ending) == Severity::Routine =>
+            {
+                ending.was_key_deleted = deleted_key.is_some();
+                ending.locks.extend(deleted_key);
+            }
+            _ => {}
+        }
     }
 
     fn insert(&self, ending: SessionEnding) {
@@ -156,6 +228,9 @@ impl SessionEndings {
             // During an upgrade, the records of a server of release 0.1.0 still contain whole command lines.
             ending.name = lock_session_name::shorten(&ending.name).into_owned();
             self.insert(ending);
+        }
+        for ending in list.lock_endings {
+            self.last_holders.lock().merge(ending);
         }
         Some(())
     }
@@ -217,6 +292,7 @@ pub(crate) async fn run_ending_merges(endings: Weak<SessionEndings>) {
 /// Returns the name of an ending's reason in the API and the log, such as `check-critical`.
 pub fn ending_reason(ending: &SessionEnding) -> &'static str {
     match ending.reason() {
+        _ if ending.was_key_deleted => "key-deleted",
         SessionEndReason::Destroyed => "destroyed",
         SessionEndReason::Expired => "expired",
         SessionEndReason::CheckCritical => "check-critical",
@@ -233,6 +309,15 @@ pub fn ending_reason(ending: &SessionEnding) -> &'static str {
 pub fn describe_ending(ending: &SessionEnding) -> String {
     let (check, node) = (&ending.check_id, &ending.node);
     match ending.reason() {
+        SessionEndReason::Destroyed if ending.was_key_deleted => {
+            "the key of its lock was deleted, after which a client destroyed the session".to_owned()
+        }
+        SessionEndReason::Expired if ending.was_key_deleted => {
+            format!(
+                "the key of its lock was deleted, after which the TTL of {} expired",
+                ending.ttl
+            )
+        }
         SessionEndReason::Destroyed => "a client destroyed the session".to_owned(),
         SessionEndReason::Expired => describe_expiry(ending),
         SessionEndReason::CheckCritical => format!("check {check} became critical"),
@@ -252,15 +337,25 @@ fn describe_expiry(ending: &SessionEnding) -> String {
     let Some(silence) = ending.silence else {
         return expired;
     };
-    let tenths = i64::try_from(silence.ms / 100).unwrap_or(i64::MAX);
-    let age = go_compat::format_duration(tenths.saturating_mul(100_000_000));
+    let format = |ms: u64| {
+        let tenths = i64::try_from(ms / 100).unwrap_or(i64::MAX);
+        go_compat::format_duration(tenths.saturating_mul(100_000_000))
+    };
+    let age = format(silence.ms);
     match silence.since() {
         SilenceStart::Renewal => format!("{expired}; the last renewal arrived {age} earlier"),
         SilenceStart::Creation => {
             format!("{expired}; the session was created {age} earlier and never renewed")
         }
+        // A correct client gives up its session if it cannot renew it for one TTL.
         SilenceStart::Takeover => {
-            format!("{expired}; no renewal arrived in the {age} since a leader election or restore")
+            let outage = match silence.outage_ms {
+                0 => "the cluster lost its leader or was restored".to_owned(),
+                ms => format!("the cluster had no leader for at least {}", format(ms)),
+            };
+            format!(
+                "{outage}, which may have made the client give up; {expired} {age} later, without another renewal"
+            )
         }
     }
 }

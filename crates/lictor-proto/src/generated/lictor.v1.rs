@@ -517,6 +517,9 @@ pub struct SessionSilence {
     pub ms: u64,
     #[prost(enumeration = "SilenceStart", tag = "2")]
     pub since: i32,
+    /// With SILENCE_START_TAKEOVER: the least time for which the cluster had no leader before. 0 if it was short or is unknown.
+    #[prost(uint64, tag = "3")]
+    pub outage_ms: u64,
 }
 /// The sender of an API request.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -571,6 +574,31 @@ pub struct SessionEnding {
     pub lock_delay_ms: u64,
     #[prost(enumeration = "SessionBehavior", tag = "16")]
     pub behavior: i32,
+    /// True if the session held no lock any more, because the key of its last one, which is in `locks`, had been deleted.
+    #[prost(bool, tag = "17")]
+    pub was_key_deleted: bool,
+}
+/// Records how a session stopped holding a KV lock. It is not part of the replicated state.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockEnding {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The session ID (16 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub session: ::prost::bytes::Bytes,
+    /// The start of the session's name, and its node. Both are empty if the session has ended, or its node has a huge name.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub node: ::prost::alloc::string::String,
+    /// The index of the entry that freed the lock.
+    #[prost(uint64, tag = "5")]
+    pub index: u64,
+    /// As in SessionEnding.
+    #[prost(uint64, tag = "6")]
+    pub at_ms: u64,
+    #[prost(enumeration = "LockEndReason", tag = "7")]
+    pub reason: i32,
 }
 /// Continues the work that was too large for an earlier entry: releasing the locks of invalidated sessions, and
 /// removing reaped tombstones and discarded history. Has no effect if no such work remains.
@@ -1471,6 +1499,36 @@ impl SilenceStart {
             "SILENCE_START_RENEWAL" => Some(Self::Renewal),
             "SILENCE_START_CREATION" => Some(Self::Creation),
             "SILENCE_START_TAKEOVER" => Some(Self::Takeover),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LockEndReason {
+    Released = 0,
+    KeyDeleted = 1,
+    /// The SessionEnding has the cause.
+    SessionEnded = 2,
+}
+impl LockEndReason {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Released => "LOCK_END_REASON_RELEASED",
+            Self::KeyDeleted => "LOCK_END_REASON_KEY_DELETED",
+            Self::SessionEnded => "LOCK_END_REASON_SESSION_ENDED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LOCK_END_REASON_RELEASED" => Some(Self::Released),
+            "LOCK_END_REASON_KEY_DELETED" => Some(Self::KeyDeleted),
+            "LOCK_END_REASON_SESSION_ENDED" => Some(Self::SessionEnded),
             _ => None,
         }
     }
@@ -2816,6 +2874,9 @@ pub struct NodeRows {
 pub struct SessionEndingList {
     #[prost(message, repeated, tag = "1")]
     pub endings: ::prost::alloc::vec::Vec<SessionEnding>,
+    /// The last ending of each recently used KV lock.
+    #[prost(message, repeated, tag = "2")]
+    pub lock_endings: ::prost::alloc::vec::Vec<LockEnding>,
 }
 /// Another datacenter, as stored in the membership.
 #[derive(Clone, PartialEq, ::prost::Message)]

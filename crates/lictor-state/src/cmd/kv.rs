@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 use lictor_proto::SessionId;
+use lictor_proto::limits::CLEANUP_ROWS_MAX;
+use lictor_proto::v1::LockEndReason;
 
 use super::Apply;
 use crate::btree::Tree;
@@ -76,7 +78,12 @@ impl Apply<'_> {
             ..*new
         });
         self.note_change(key, old);
-        self.update_lock_holder(key, old.and_then(KvRow::session), new.session);
+        self.update_lock_holder(
+            key,
+            old.and_then(KvRow::session),
+            new.session,
+            LockEndReason::Released,
+        );
         if old.is_none() && !self.state.kv.tombstones.is_empty() {
             self.drop_tombstone(key);
         }
@@ -98,7 +105,7 @@ impl Apply<'_> {
         let row = row.clone();
         self.note_change(key, Some(&row));
         self.clear_ttl(key);
-        self.update_lock_holder(key, row.session(), None);
+        self.update_lock_holder(key, row.session(), None, LockEndReason::KeyDeleted);
         self.state.kv.rows.remove(key);
         self.record_delete(Table::Kv, key.clone());
         self.add_tombstone(key);
@@ -169,6 +176,14 @@ impl Apply<'_> {
             })
             .collect()
         };
+        for key in removed_keys.iter().take(CLEANUP_ROWS_MAX) {
+            let (id, key) = key.split_at(SESSION_BYTES);
+            let id = SessionId::from_slice(id).unwrap_or_default();
+            let ending = self
+                .state
+                .lock_ending(key, id, self.index, LockEndReason::KeyDeleted);
+            self.effects.lock_endings.extend(ending);
+        }
         for key in removed_keys {
             self.state.kv.held.remove(&key);
             if let Some(session) = self.state.kv.invalidated_sessions.get(&key[..SESSION_BYTES]) {
@@ -233,7 +248,13 @@ impl Apply<'_> {
 
     /// Updates the secondary index of locked keys when the lock holder changes. Session IDs are compared
     /// exactly as the client sent them, including case.
-    fn update_lock_holder(&mut self, key: &[u8], from: Option<&str>, to: Option<&str>) {
+    fn update_lock_holder(
+        &mut self,
+        key: &[u8],
+        from: Option<&str>,
+        to: Option<&str>,
+        reason: LockEndReason,
+    ) {
         if from == to {
             return;
         }
@@ -242,6 +263,9 @@ impl Apply<'_> {
         }
         if let Some(id) = from.and_then(SessionId::parse) {
             self.state.kv.held.remove(&Key::session(id).and_bytes(key));
+            self.effects
+                .lock_endings
+                .extend(self.state.lock_ending(key, id, self.index, reason));
         }
         if let Some(id) = to.and_then(SessionId::parse) {
             self.state

@@ -130,7 +130,12 @@ fn try_run(mut sources: ConfigSources, demo: Option<RaftKvDemoConfig>) -> anyhow
     let hangup = runtime.block_on(async { lifecycle::catch_signals() })?;
     let watcher = ConfigWatcher::new(&sources);
     let mut config = sources.load()?;
-    let ports_file = config.ports_file.as_deref().map(PortsFile::prepare).transpose()?;
+    let ports_file = config
+        .status_files
+        .ports
+        .as_deref()
+        .map(PortsFile::prepare)
+        .transpose()?;
     if let Some(file) = &ports_file {
         sources.environment.insert("ports".to_owned(), file.defaults());
         config = sources.load()?;
@@ -147,7 +152,12 @@ fn try_run(mut sources: ConfigSources, demo: Option<RaftKvDemoConfig>) -> anyhow
     );
     log_config_warnings(&config);
     let (data_dir, temporary) = open_data_dir(&config)?;
-    let pid_file = config.pid_file.as_deref().map(PidFile::create).transpose()?;
+    let pid_file = config
+        .status_files
+        .pid
+        .as_deref()
+        .map(PidFile::create)
+        .transpose()?;
 
     let has_other_outputs = config.log.file.is_some() || config.log.syslog_facility.is_some();
     let result = runtime.block_on(async {

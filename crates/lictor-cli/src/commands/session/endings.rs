@@ -39,7 +39,7 @@ pub(super) fn table(endings: &[Value]) -> Vec<Vec<String>> {
         let mut row = ["EndTime", "ID", "Name", "Node", "Reason"]
             .map(|name| format_field(ending, name))
             .to_vec();
-        let detail = match destroyer(ending) {
+        let detail = match destroyer(ending).filter(|_| ending["Reason"] == "destroyed") {
             Some(destroyer) => format!("destroyed by {destroyer}"),
             None => format_field(ending, "Detail"),
         };

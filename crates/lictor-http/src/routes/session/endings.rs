@@ -35,7 +35,7 @@ pub(crate) async fn list_ended(ctx: RequestContext) -> Result<Reply, ApiError> {
             });
             json_list_encoder::json_array(async move |mut out: ListWriter| {
                 for ending in endings {
-                    let entry = json::to_vec(&to_json(&ending, &state, &reader));
+                    let entry = json::to_vec(&ending_json(&ending, &state, &reader));
                     out.row(true, |text| text.extend_from_slice(&entry)).await;
                 }
                 out
@@ -46,7 +46,11 @@ pub(crate) async fn list_ended(ctx: RequestContext) -> Result<Reply, ApiError> {
 }
 
 /// Converts an ending, without the parts that `reader` may not see.
-fn to_json(ending: &SessionEnding, state: &State, reader: &RequestAuthorizer) -> Value {
+pub(in crate::routes) fn ending_json(
+    ending: &SessionEnding,
+    state: &State,
+    reader: &RequestAuthorizer,
+) -> Value {
     let readable = ending
         .locks
         .iter()
@@ -63,7 +67,7 @@ fn to_json(ending: &SessionEnding, state: &State, reader: &RequestAuthorizer) ->
         },
         "LockDelay": ending.lock_delay_ms.saturating_mul(1_000_000),
         "EndIndex": ending.index,
-        "EndTime": (ending.at_ms != 0).then(|| format_time(ending.at_ms.saturating_mul(1_000_000))),
+        "EndTime": end_time(ending.at_ms),
         "Reason": ending_reason(ending),
         "Detail": describe_ending(ending),
         "Locks": locks,
@@ -85,6 +89,10 @@ fn to_json(ending: &SessionEnding, state: &State, reader: &RequestAuthorizer) ->
         entry["DestroyedBy"] = destroyer_json(destroyer, state);
     }
     entry
+}
+
+pub(in crate::routes) fn end_time(at_ms: u64) -> Option<String> {
+    (at_ms != 0).then(|| format_time(at_ms.saturating_mul(1_000_000)))
 }
 
 fn destroyer_json(destroyer: &Requester, state: &State) -> Value {
