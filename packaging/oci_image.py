@@ -79,7 +79,8 @@ def image_config(architecture, version, created, diff_id):
                 "org.opencontainers.image.title": "lictor",
                 "org.opencontainers.image.description": "Key-value, lock and session server with Consul's HTTP API",
                 "org.opencontainers.image.version": version,
-                "org.opencontainers.image.licenses": "Apache-2.0",
+                # The licenses of Lictor, BusyBox, glibc and the CA certificates.
+                "org.opencontainers.image.licenses": "Apache-2.0 AND GPL-2.0-only AND LGPL-2.1-or-later AND MPL-2.0",
                 "org.opencontainers.image.created": created,
             },
         },

@@ -18,8 +18,8 @@
 {{- if .Values.acl.enabled }}
 {{- $name := include "lictor.fullname" . }}
 {{- /*
-A `create` command fails if its object exists, and the image has no shell to ignore that. `lictor lock` runs a command and
-ignores its exit code. The last containers fail if a token does not exist, and the job then starts again in a new pod.
+A `create` command fails if its object exists, so `lictor lock` runs it and ignores its exit code.
+The last containers fail if a token does not exist, and the job then starts again in a new pod.
 The secrets are read from files, because every user of the node can read the arguments of a process.
 */}}
 {{- $try := list "lock" "-shell=false" "-timeout=1m" "lictor-chart/acl" "lictor" "acl" }}
