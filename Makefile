@@ -122,6 +122,7 @@ check:
 test:
 	@scripts/install-deps test
 	-@scripts/install-deps browser
+	-@scripts/install-deps examples
 	cargo test --no-run --tests
 	@RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
 	    "&doc tests" "$(CARGO_TEST) --doc" \
@@ -130,6 +131,7 @@ test:
 	    "&cluster tests" "$(CARGO_TEST) --test cluster $(ALL)" \
 	    "&end-to-end, manual and load tests" "$(CARGO_TEST) $(addprefix --test ,$(SERVER_TESTS)) $(ALL)" \
 	    "unit and integration tests" "$(CARGO_TEST) --lib --bins $(addprefix --test ,$(CRATE_TESTS)) $(ALL)" \
+	    "examples" "$(CARGO_TEST) --test guide $(ALL) --test-threads=12" \
 	    "end-to-end tests with ACLs" "LICTOR_TEST_ACLS=1 $(CARGO_TEST) --test e2e $(ALL) $(TESTS_WITH_ACLS)" \
 	    "web UI tests" "LICTOR_BIN=$(TEST_BIN) LICTOR_SHOTS=$(TARGET_DIR)/ui-screenshots scripts/ui-test" \
 	    "large state test" "$(CARGO_TEST) --test large_state $(ALL)"

@@ -28,7 +28,6 @@ mod data_dir;
 mod dev_fixture;
 mod disk_full;
 mod durability;
-mod examples;
 mod expansion_limits;
 mod fair_locks;
 mod file_permissions;

@@ -44,6 +44,7 @@ pages! {
     "README.md" => with_server(getting_started::readme),
     "docs/concepts/kv-and-transactions.md" => with_server(getting_started::kv_and_transactions),
     "docs/concepts/watches.md" => with_server(getting_started::watches),
+    "docs/getting-started/developers.md" => with_server(getting_started::developers),
     "docs/getting-started/install.md" => with_server(getting_started::install),
     #[ignore = "needs Consul, and root or user namespaces"]
     "docs/getting-started/migration.md" => with_consul(getting_started::migration),
