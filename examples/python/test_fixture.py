@@ -19,7 +19,7 @@ def lictor(tmp_path):
                 time.sleep(0.005)
             yield json.loads(ports.read_text())["http"]
         finally:
-            server.kill()
+            server.terminate()
 
 
 def test_write(lictor):

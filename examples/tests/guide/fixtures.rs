@@ -13,13 +13,16 @@ use crate::in_each_language;
 use crate::program::{Language, go, path_with_script, python};
 
 // region: fixture
-/// A server that is stopped on drop.
-struct DevServer(Child);
+/// A server that is killed on drop, and the directory with its files.
+struct DevServer {
+    process: Child,
+    _dir: tempfile::TempDir,
+}
 
 impl Drop for DevServer {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.process.kill();
+        let _ = self.process.wait();
     }
 }
 
@@ -30,10 +33,11 @@ fn start_server(lictor: &Path) -> Result<(DevServer, String)> {
     let flag = format!("-ports-file={}", path.display());
     let mut command = Command::new(lictor);
     command.args(["agent", "-dev", &flag]).stdout(Stdio::null());
-    let mut server = DevServer(command.spawn()?);
+    let process = command.env("TMPDIR", dir.path()).spawn()?;
+    let mut server = DevServer { process, _dir: dir };
     let deadline = Instant::now() + Duration::from_secs(30);
     while !path.exists() {
-        ensure!(server.0.try_wait()?.is_none(), "lictor exited");
+        ensure!(server.process.try_wait()?.is_none(), "lictor exited");
         ensure!(Instant::now() < deadline, "timed out waiting for lictor");
         std::thread::sleep(Duration::from_millis(5));
     }
