@@ -11,7 +11,7 @@ use crate::history::{
     Cursor, DELIVERY_TIME, History, Key, MS, REMOTE, REMOTE_AGENT, Read, SECOND, SERVERS, SESSION_TTL, Time,
     View, all_keys, overlap,
 };
-use crate::{counters, lock_commands, remote};
+use crate::{counters, guards, lock_commands, remote};
 
 /// The time after which a request fails if there is no leader.
 const NO_LEADER_TIMEOUT: Time = 7 * SECOND;
@@ -62,6 +62,12 @@ pub(crate) fn check(history: &History) -> (Violations, usize) {
     }
     for evidence in lock_commands::check(history, SLACK) {
         checker.report(Violation::UnlockedJob, evidence);
+    }
+    for evidence in guards::overlaps(history) {
+        checker.report(Violation::MutualExclusion, evidence);
+    }
+    for evidence in guards::fencing_failures(history) {
+        checker.report(Violation::Fencing, evidence);
     }
     for evidence in counters::wrong_results(history) {
         checker.report(Violation::NotExactlyOnce, evidence);

@@ -8,6 +8,7 @@ use lictor_proto::SessionId;
 use lictor_sim::invariants::linearizability::{Action, Operation};
 
 use crate::counters::{Anomaly, SingleFault};
+use crate::guards::{FencedResource, GuardedWork};
 use crate::lock_commands::Job;
 use crate::remote::PermanentRead;
 
@@ -193,6 +194,8 @@ pub(crate) struct History {
     pub(crate) reads: Vec<Read>,
     pub(crate) holds: Vec<Hold>,
     pub(crate) jobs: Vec<Job>,
+    pub(crate) guards: Vec<GuardedWork>,
+    pub(crate) fenced_resource: FencedResource,
     pub(crate) permanent_reads: Vec<PermanentRead>,
     pub(crate) anomalies: Vec<Anomaly>,
     pub(crate) single_faults: Vec<SingleFault>,

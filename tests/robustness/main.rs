@@ -7,6 +7,7 @@
 //!        ├─ remote ── permanent reads ──────┤
 //!        ├─ counters ── anomalies ──────────┤
 //!        ├─ lock commands ── jobs ──────────┤
+//!        ├─ guards ── fenced writes ────────┤
 //!        ├─ faults ── every kind once ──────┼──> history ──> checks
 //!        ├─ snapshot agents ── restores ────┤
 //!        └─ probes ── health and stalls ────┘
@@ -22,6 +23,7 @@ mod clients;
 mod counters;
 mod epoch;
 mod faults;
+mod guards;
 mod history;
 mod lock_commands;
 mod remote;
@@ -64,7 +66,7 @@ const WRITERS: [(Group, Time); 5] = [
 ];
 
 /// The counted events that every run must have, apart from the faults and the forms of watch.
-const REQUIRED: [&str; 35] = [
+const REQUIRED: [&str; 37] = [
     "increment",
     "get",
     "put",
@@ -78,6 +80,8 @@ const REQUIRED: [&str; 35] = [
     "renew",
     "job finished",
     "job stopped",
+    "guard kept",
+    "stale write refused",
     "watch ?default",
     "watch ?consistent",
     "watch ?stale",
@@ -268,6 +272,10 @@ fn start_clients<'scope>(
         let rng = new_rng();
         threads.push(scope.spawn(move || lock_commands::run(epoch, network, host, rng)));
     }
+    for client in guards::CLIENTS {
+        let rng = new_rng();
+        threads.push(scope.spawn(move || guards::run(epoch, client, rng)));
+    }
     threads
 }
 
@@ -340,6 +348,7 @@ fn save(history: &History, violations: &Violations) -> Result<String> {
         "{:?}\n{:?}\n{:?}\n{:?}\n{:?}",
         history.restores, history.cut_offs, history.health, history.jobs, history.lock_deletions
     )?;
+    writeln!(file, "{:?}\n{:?}", history.guards, history.fenced_resource)?;
     history
         .writes
         .iter()
