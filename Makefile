@@ -3,7 +3,7 @@
 # make test          run all tests and list those that were skipped; LICTOR_BIN selects another binary to test
 # make build         build the optimized binary
 # make install       install lictor and raft-kv-demo into BINDIR (default: cargo's bin directory)
-# make lint          check formatting, clippy, licences, advisories and rustdoc
+# make lint          check formatting, clippy, licences, advisories, the client's package and rustdoc
 # make doc           build the rustdoc of all crates
 #
 # make nightly       run the suites below and `make dist`, or only those in SUITES, and print one table; the suites that run
@@ -151,6 +151,7 @@ lint: deps
 	    "formatting" "cargo fmt --all --check" \
 	    "clippy" "cargo clippy --workspace --all-targets -- -D warnings" \
 	    "dependencies" "scripts/check-dependencies" \
+	    "client package" "cargo package --quiet --allow-dirty -p lictor-net -p lictor-client" \
 	    "rustdoc" "RUSTDOCFLAGS='-D warnings' cargo doc --no-deps --workspace"
 
 doc: deps

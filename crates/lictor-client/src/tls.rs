@@ -24,6 +24,10 @@ pub(crate) fn config(settings: &TlsSettings) -> Result<ClientConfig, ClientError
     } else {
         ServerVerifier::new(Arc::new(roots(settings)?), ExpectedName::Dialed)
     };
+    #[allow(
+        deprecated,
+        reason = "rustls 0.23.48 deprecates ring, which lacks post-quantum algorithms"
+    )]
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| ClientError::Setup(error.to_string()))?

@@ -21,6 +21,10 @@ use x509_parser::prelude::{X509Certificate, X509Version};
 
 pub use self::trust::{Trust, Usage};
 
+#[allow(
+    deprecated,
+    reason = "rustls 0.23.48 deprecates ring, which lacks post-quantum algorithms"
+)]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(crypto::ring::default_provider()));
 
 /// The reason why a certificate, a private key or a CA file cannot be used.
