@@ -44,8 +44,8 @@ info:
 
     * Responses have the headers `X-Consul-Default-ACL-Policy` (`allow` or `deny`) and `Vary: Accept-Encoding`. Redirects
       and responses to invalid paths have neither.
-    * If `Accept-Encoding` lists `gzip`, a body of 1,400 bytes or more is sent with `Content-Encoding: gzip`. Exports and
-      event streams are not compressed.
+    * If `Accept-Encoding` lists `gzip`, a body of 1,400 bytes or more is sent with `Content-Encoding: gzip`. Event
+      streams are not compressed.
     * Errors under `/v1` are plain text. **As in Consul, many invalid requests get 500 rather than 400**, so a client should
       not retry every 500.
 
@@ -100,7 +100,7 @@ paths:
         in: path
         required: true
         description: |
-          The key. With `recurse`, `keys`, `export` or `import` it is a prefix, and the empty prefix (`/v1/kv/`) selects all
+          The key. With `recurse` or `keys` it is a prefix, and the empty prefix (`/v1/kv/`) selects all
           keys. Otherwise an empty key gets 400.
         schema: {type: string}
         example: app/config
@@ -120,7 +120,6 @@ paths:
         | `keys` | the keys under the prefix, sorted; takes precedence over `recurse` |
         | `count` | the number of entries that `recurse` or `keys` would return |
         | `changed` | the changes under the prefix since `index` |
-        | `export` | the entries under the prefix, in the format of `lictor kv export` |
         | `at` | the key or list as it was right after an index |
         | `history` | the versions of one key, newest first |
         | `deleted` | the deleted keys under the prefix that have retained versions |
@@ -128,9 +127,8 @@ paths:
         These combinations get 400:
 
         * `limit`, `after`, `reverse`, `count`, `match` or `changed` without `recurse` or `keys`, except as noted below
-        * `changed` with `keys`, `limit`, `after`, `reverse`, `count`, `match` or `export`
-        * `export` with `keys`, `limit`, `after`, `reverse`, `count`, `match` or `novalue`
-        * `at`, `history`, `deleted` or `each` with one another, with `export`, or without a retention rule
+        * `changed` with `keys`, `limit`, `after`, `reverse`, `count` or `match`
+        * `at`, `history`, `deleted` or `each` with one another, or without a retention rule
 
         Reading one key requires `key:read`. A list omits the keys that the token cannot read, and requires `key:list` on the
         prefix if `acl.enable_key_list_policy` is set.
@@ -182,11 +180,6 @@ paths:
         - name: count
           in: query
           description: Extension. Returns only the number of entries.
-          allowEmptyValue: true
-          schema: {$ref: "#/components/schemas/Flag"}
-        - name: export
-          in: query
-          description: Extension. Returns the entries under the prefix in the format that `import` accepts.
           allowEmptyValue: true
           schema: {$ref: "#/components/schemas/Flag"}
         - name: explain
@@ -258,9 +251,6 @@ paths:
                     additionalProperties: false
                     properties:
                       Count: {type: integer, minimum: 0}
-                  - title: Export
-                    type: array
-                    items: {$ref: "#/components/schemas/ExportedEntry"}
               examples:
                 key:
                   summary: GET /v1/kv/app/config
@@ -276,9 +266,6 @@ paths:
                   value:
                     - {Key: jobs/a, Deleted: true, ModifyIndex: 13}
                     - {Prefix: jobs/old/, Deleted: true, ModifyIndex: 14}
-                export:
-                  summary: GET /v1/kv/app/config?export
-                  value: [{key: app/config, flags: 0, value: aGVsbG8=}]
             text/plain:
               schema:
                 description: With `raw`, the bytes of the value, which need not be text.
@@ -312,7 +299,7 @@ paths:
     put:
       operationId: writeKey
       tags: [KV]
-      summary: Write a key, acquire or release its lock, or import keys
+      summary: Write a key, or acquire or release its lock
       description: |
         Sets the key's value and flags. An acquire or release also sets both. Locks are advisory: a plain write to a locked
         key succeeds and keeps the lock. Requires `key:write`.
@@ -322,7 +309,6 @@ paths:
         * more than one of `cas`, `acquire` and `release`
         * `ttl` with `acquire` or `release`
         * `queue` without `acquire`
-        * `import` with `cas`, `acquire`, `release`, `flags` or `ttl`
 
         As in Consul, a malformed `cas` or `flags` and an acquire with an unknown session get 500.
       parameters:
@@ -361,33 +347,18 @@ paths:
             Extension. Deletes the key after this time, from `1s` to 366 days (`8784h`). A later write replaces the TTL or, if
             it has no `ttl`, removes it. A leader change does not restart the TTL. A key can expire late but never early.
           schema: {$ref: "#/components/schemas/Duration"}
-        - name: import
-          in: query
-          description: |
-            Extension. Writes the entries in the JSON body, with the prefix prepended to each key, in transactions of up to
-            128 keys. The import is not atomic: after a failure the written keys remain, and the error message starts with
-            `Import failed after N keys`.
-          allowEmptyValue: true
-          schema: {$ref: "#/components/schemas/Flag"}
         - $ref: "#/components/parameters/explain"
         - $ref: "#/components/parameters/X-Lictor-Explain"
       requestBody:
         description: |
-          The value, at most 512 KiB (`limits.kv_max_value_size`). A chunked body may exceed the limit by 64 KiB. With
-          `import`, the limit applies to each value and not to the body. The server ignores `Content-Type`.
+          The value, at most 512 KiB (`limits.kv_max_value_size`). A chunked body may exceed the limit by 64 KiB.
+          The server ignores `Content-Type`.
         content:
           application/octet-stream:
             example: hello
-          application/json:
-            schema:
-              description: With `import`, an array of `ExportedEntry`. Without `import`, any JSON is stored as the value.
-              anyOf:
-                - type: array
-                  items: {$ref: "#/components/schemas/ExportedEntry"}
-                - {}
       responses:
         "200":
-          description: Whether the write was applied or, with `import`, the number of keys written.
+          description: Whether the write was applied.
           headers:
             X-Lictor-Modify-Index: {$ref: "#/components/headers/X-Lictor-Modify-Index"}
             X-Lictor-Lock-Index: {$ref: "#/components/headers/X-Lictor-Lock-Index"}
@@ -395,17 +366,7 @@ paths:
             X-Lictor-Refused: {$ref: "#/components/headers/X-Lictor-Refused"}
           content:
             application/json:
-              schema:
-                oneOf:
-                  - type: boolean
-                  - type: object
-                    required: [Imported]
-                    additionalProperties: false
-                    properties:
-                      Imported: {type: integer, minimum: 0}
-              examples:
-                write: {value: true}
-                import: {value: {Imported: 2}}
+              schema: {type: boolean}
         "307": {$ref: "#/components/responses/WriteRedirect"}
         "400": {$ref: "#/components/responses/BadRequest"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -2449,16 +2410,6 @@ components:
         oneOf:
           - $ref: "#/components/schemas/KvEntry"
           - $ref: "#/components/schemas/KvDeletion"
-    ExportedEntry:
-      description: |
-        An export has all three fields. An import also accepts the spellings `Key`, `Flags` and `Value`, and ignores all other
-        fields. Only `value` can be `null`.
-      type: object
-      required: [key]
-      properties:
-        key: {type: string}
-        flags: {$ref: "#/components/schemas/Uint64"}
-        value: {$ref: "#/components/schemas/Base64"}
 
     # Sessions
 

@@ -167,9 +167,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-discovery",
         ],
     ),
+    ("lictor-kv-diff", &["lictor-proto", "lictor-client"]),
     (
         "lictor-mirror",
-        &["lictor-net", "lictor-acl", "lictor-proto", "lictor-client"],
+        &["lictor-net", "lictor-acl", "lictor-client", "lictor-kv-diff"],
     ),
     (
         "lictor-cli",
@@ -184,6 +185,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-outbound",
             "lictor-client",
             "lictor-config",
+            "lictor-kv-diff",
             "lictor-mirror",
         ],
     ),

@@ -35,12 +35,7 @@ fn soak_duration() -> Result<Duration> {
 }
 
 fn fill(server: &Server) -> Result<()> {
-    let row = |at| json!({"key": format!("{at:06}"), "flags": at, "value": "dmFsdWVz".repeat(20)});
-    let rows: Vec<_> = (0..KEYS).map(row).collect();
-    let mut client = server.client().with_timeout(Duration::from_secs(120));
-    let imported = client.put("/v1/kv/many/?import", json!(rows).to_string())?;
-    ensure!(imported.status == 200, "{}", imported.text());
-    Ok(())
+    server.put_all((0..KEYS).map(|at| (format!("many/{at:06}"), "values".repeat(20))))
 }
 
 /// Statistics and the stop flag, shared by all clients.

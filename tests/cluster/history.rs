@@ -97,10 +97,7 @@ impl Model {
                 }
                 7 => server.put(&format!("{target}?acquire={}", self.session), value)?,
                 8 => server.put(&format!("{target}?release={}", self.session), value)?,
-                9 => server.put(
-                    "/v1/kv/?import",
-                    json!([{"key": key, "flags": 7}, {"key": self.key()}]).to_string(),
-                )?,
+                9 => server.put(&format!("{target}?flags=7"), "")?,
                 10 => {
                     let destroyed = server.put(&format!("/v1/session/destroy/{}", self.session), "")?;
                     let session = r#"{"NodeChecks": [], "LockDelay": "0s"}"#;

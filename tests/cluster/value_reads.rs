@@ -53,7 +53,6 @@ fn read_everything(server: &Server) -> Result<Vec<Vec<u8>>> {
         "kv/?recurse",
         "kv/data/?recurse&limit=1&after=data/10",
         "kv/?recurse&changed",
-        "kv/?export",
         "kv-watch?key=tiny&prefix=data/2",
     ] {
         responses.push(server.get(&format!("/v1/{target}"))?);

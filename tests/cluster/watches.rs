@@ -446,14 +446,12 @@ fn stream_whose_reader_paused_during_a_restore_delivers_the_restored_value() -> 
 }
 
 #[test]
-fn stream_disables_proxy_buffering_and_rejects_export() -> Result<()> {
+fn stream_disables_proxy_buffering() -> Result<()> {
     with_server(|server| {
         put(server, "app/a", "1")?;
 
-        let export = Events::open(server, "/v1/kv/app/?export", "")?;
         let list = Events::open(server, "/v1/kv/app/?recurse", "")?;
 
-        ensure!(export.head.contains(" 400 "), "{}", export.head);
         ensure!(list.head.contains("X-Accel-Buffering: no"), "{}", list.head);
         Ok(())
     })

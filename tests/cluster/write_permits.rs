@@ -73,7 +73,6 @@ PUT /v1/kv/a?acquire=$SESSION
 PUT /v1/kv/a?acquire=$SESSION&queue
 PUT /v1/kv/a?acquire=$ID&queue
 PUT /v1/kv/a?release=$SESSION
-PUT /v1/kv/?import [{"key":"a","value":"Mg=="}]
 DELETE /v1/kv/a
 DELETE /v1/kv/missing
 DELETE /v1/kv/missing?recurse
@@ -153,7 +152,6 @@ DELETE /v1/acl/binding-rule/$ID"#;
 
 /// Requests that change nothing, each after the status with which it responds to a read-only token.
 const NO_OPS: &str = r#"
-200 PUT /v1/kv/?import []
 200 PUT /v1/txn []
 200 PUT /v1/txn [{}]
 200 PUT /v1/txn [{"KV":{"Verb":"get","Key":"a"}}]
@@ -345,7 +343,6 @@ fn revoke(server: &Server, at: &Server, secret: &str, kind: &str) -> Result<()> 
 fn write_is_denied_if_its_permission_is_revoked_during_the_upload() -> Result<()> {
     let requests = [
         "PUT /v1/kv/a 2",
-        r#"PUT /v1/kv/?import [{"key":"a","value":"Mg=="}]"#,
         r#"PUT /v1/txn [{"KV":{"Verb":"delete","Key":"a"}}]"#,
         "POST /mod/v2/lock/l ttl=60",
         "PUT /mod/v2/lock/l ttl=60&index=1",

@@ -142,7 +142,7 @@ fn paths(fixture: &AclFixture) -> Vec<String> {
 
 /// Additional read requests to check for leaks. Their query parameters select other response formats for
 /// keys, locks and lists.
-const PARAMETERIZED_READS: [&str; 28] = [
+const PARAMETERIZED_READS: [&str; 27] = [
     "/v1/kv/secret?raw",
     "/v1/kv/secret?explain",
     "/v1/kv/secret?novalue",
@@ -156,7 +156,6 @@ const PARAMETERIZED_READS: [&str; 28] = [
     "/v1/kv/?recurse&match=s**&limit=1",
     "/v1/kv/?recurse&changed&index=2&wait=1ms",
     "/v1/kv/?recurse&changed&index=1&wait=1ms",
-    "/v1/kv/?export",
     "/v1/kv/?keys",
     "/v1/kv/?keys&separator=/",
     "/v1/kv/?keys&separator=/&limit=2&reverse",
@@ -311,23 +310,13 @@ fn event_stream_is_filtered_like_a_list() -> Result<()> {
 
 /// Writes that the restricted token must be denied. The placeholder `OWN` stands for the token's own session,
 /// `HELD` for the session that it may not access, and `QUERY` for the prepared query that it may not access.
-const WRITES: [(&str, &str, &str); 31] = [
+const WRITES: [(&str, &str, &str); 29] = [
     ("PUT", "/v1/kv/secret", "x"),
     ("PUT", "/v1/kv/secret?cas=0", "x"),
     ("PUT", "/v1/kv/secret?ttl=1s", "x"),
     ("PUT", "/v1/kv/secret?acquire=OWN", "x"),
     ("PUT", "/v1/kv/secret/lock?acquire=OWN&queue&wait=1s", "x"),
     ("PUT", "/v1/kv/secret/lock?release=HELD", "x"),
-    (
-        "PUT",
-        "/v1/kv/?import",
-        r#"[{"key": "secret", "flags": 0, "value": ""}]"#,
-    ),
-    (
-        "PUT",
-        "/v1/kv/sec?import",
-        r#"[{"key": "ret", "flags": 0, "value": ""}]"#,
-    ),
     ("DELETE", "/v1/kv/secret", ""),
     ("DELETE", "/v1/kv/?recurse", ""),
     ("DELETE", "/v1/kv/secret/?recurse", ""),
@@ -486,13 +475,16 @@ fn pagination_cursor_does_not_reveal_hidden_keys() -> Result<()> {
     let mut acl_server = AclServer::start()?;
     let (token, _) = acl_server.create_token("of-the-guest", RULES)?;
     let rows: Vec<_> = (0..100_001)
-        .map(|number| format!(r#"{{"key":"{number}"}}"#))
+        .map(|number| format!(r#"{{"KV":{{"Verb":"set","Key":"secret/{number}"}}}}"#))
         .collect();
-    // An import commits one batch after another, so a single request could outlast the client's timeout.
-    for rows in rows.chunks(2048) {
-        let body = format!("[{}]", rows.join(","));
-        let import = acl_server.request(MANAGEMENT_TOKEN, "PUT", "/v1/kv/secret/?import", &body)?;
-        ensure!(import.status == 200, "{}", import.text());
+    for rows in rows.chunks(128) {
+        let written = acl_server.request(
+            MANAGEMENT_TOKEN,
+            "PUT",
+            "/v1/txn",
+            &format!("[{}]", rows.join(",")),
+        )?;
+        ensure!(written.status == 200, "{}", written.text());
     }
 
     for (token, has_cursor) in [(MANAGEMENT_TOKEN, true), (&token, false)] {

@@ -1,6 +1,5 @@
 //! Lictor's extensions to Consul's API: edge cases that the examples in `docs/reference/extensions.md` do not cover.
 
-use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -65,53 +64,13 @@ fn limits_are_configurable_and_named_in_errors() -> Result<()> {
 }
 
 #[test]
-fn failed_import_reports_and_keeps_its_progress() -> Result<()> {
-    let server = Server::start()?;
-    let entry = |key: usize| json!({"key": format!("{key:04}"), "flags": key, "value": "dg=="});
-    let mut all: Vec<_> = (0..1000).map(entry).collect();
-
-    let response = server.put("/v1/kv/good/?import", json!(all).to_string())?;
-    assert_eq!(response.text(), r#"{"Imported":1000}"#);
-    all[300] = json!({"key": "bad", "value": "not base64"});
-    let failed = server.put("/v1/kv/part/?import", json!(all).to_string())?;
-
-    assert_eq!(failed.status, 400);
-    assert!(
-        failed
-            .text()
-            .starts_with("Import failed after 256 keys: key \"part/bad\""),
-        "{}",
-        failed.text()
-    );
-    assert_eq!(
-        server.get("/v1/kv/part/?recurse&count")?.text(),
-        r#"{"Count":256}"#
-    );
-    assert_eq!(server.get("/v1/kv/good/0999")?.entry()?["Flags"], json!(999));
-    let exported = server.get("/v1/kv/good/?export")?;
-    assert_eq!(
-        server.put("/v1/kv/again/?import", exported.body)?.text(),
-        r#"{"Imported":1000}"#
-    );
-    Ok(())
-}
-
-#[test]
 fn large_recursive_delete_uses_little_memory() -> Result<()> {
     const KEYS: usize = 50_000;
     let server = Server::start_with(ServerOptions {
         dev: true,
         ..ServerOptions::default()
     })?;
-    let mut body = String::from("[");
-    for key in 0..KEYS {
-        body.push_str(if key == 0 { "" } else { "," });
-        write!(body, r#"{{"key":"{key:07}","value":"dg=="}}"#)?;
-    }
-    body.push(']');
-    let mut client = server.client().with_timeout(Duration::from_secs(300));
-    let imported = client.put("/v1/kv/many/?import", body)?;
-    assert_eq!(imported.json()?["Imported"], KEYS);
+    server.put_all((0..KEYS).map(|key| (format!("many/{key:07}"), "v")))?;
     let before = server.resident_kib()?;
 
     assert!(server.delete("/v1/kv/many/?recurse")?.is_true());

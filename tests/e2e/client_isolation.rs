@@ -7,10 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use lictor_tests::Server;
-use serde_json::json;
 
 const KEYS: usize = 60_000;
 const READERS: usize = 12;
@@ -22,13 +19,7 @@ const RENEWALS: usize = 60;
 const MAX_RENEWAL_LATENCY: Duration = Duration::from_millis(1500);
 
 fn fill(server: &Server) -> Result<()> {
-    let value = "dmFsdWUgb2YgYSBrZXkgdGhhdCBpcyBsaXN0ZWQgYnkgbWFueQ==";
-    let row = |at| json!({"key": format!("{at:06}"), "flags": at, "value": value});
-    let rows: Vec<_> = (0..KEYS).map(row).collect();
-    let mut client = server.client().with_timeout(Duration::from_secs(120));
-    let imported = client.put("/v1/kv/many/?import", json!(rows).to_string())?;
-    ensure!(imported.status == 200, "{}", imported.text());
-    Ok(())
+    server.put_all((0..KEYS).map(|at| (format!("many/{at:06}"), "value of a key that is listed by many")))
 }
 
 /// Renews a new session repeatedly, and returns the highest latency.
@@ -95,15 +86,8 @@ fn stalled_readers_use_little_memory_and_block_no_requests() -> Result<()> {
         seed.to_be_bytes()[0]
     };
     let mut client = server.client().with_timeout(Duration::from_secs(120));
-    for part in 0..12 {
-        let value = |_| STANDARD.encode((0..20_000).map(|_| byte()).collect::<Vec<_>>());
-        let values: Vec<String> = (0..100).map(value).collect();
-        let rows = values.iter().enumerate();
-        let rows: Vec<_> = rows
-            .map(|(at, value)| json!({"key": format!("{part}/{at}"), "value": value}))
-            .collect();
-        ensure!(client.put("/v1/kv/v/?import", json!(rows).to_string())?.status == 200);
-    }
+    client
+        .put_all((0..1200).map(|at| (format!("v/{at}"), (0..20_000).map(|_| byte()).collect::<Vec<_>>())))?;
     let list = client.get("/v1/kv/v/?recurse")?;
     ensure!(list.status == 200 && list.body.len() > 24_000_000);
     let before = server.anonymous_kib()?;

@@ -6,6 +6,7 @@ mod demo;
 mod diagnostics;
 mod kv_history;
 mod kv_rollback;
+mod kv_sync;
 mod lock;
 mod lock_descendants;
 mod lock_diagnostics;

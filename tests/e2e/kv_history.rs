@@ -156,7 +156,6 @@ fn invalid_requests_are_rejected() -> Result<()> {
             "kv/app/a?at=99999999",
             "kv/app/a?at=N&index=N",
             "kv/app/a?at=N&history",
-            "kv/app/?at=N&export",
             "kv/app/?history&recurse",
             "kv/app/a?history&reverse",
             "kv/app/a?history&after=x",

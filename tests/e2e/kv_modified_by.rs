@@ -31,7 +31,6 @@ fn modified_by_names_the_last_writing_token() -> Result<()> {
     let session = acl_server.request(&one, "PUT", "/v1/session/create", r#"{"LockDelay": "0s"}"#)?;
     let session = session.json()?["ID"].as_str().unwrap_or_default().to_owned();
     let txn = r#"[{"KV": {"Verb": "set", "Key": "b", "Value": ""}}, {"KV": {"Verb": "set", "Key": "a", "Value": "MQ=="}}]"#;
-    let import = r#"[{"key": "a", "flags": 0, "value": "Mw=="}]"#;
 
     for (token, target, body, expected) in [
         (&one, "/v1/kv/a", "1", &accessor_one),
@@ -39,7 +38,7 @@ fn modified_by_names_the_last_writing_token() -> Result<()> {
         (&two, "/v1/kv/a", "1", &accessor_one),
         (&two, "/v1/kv/a", "2", &accessor_two),
         (&one, "/v1/txn", txn, &accessor_one),
-        (&two, "/v1/kv/?import", import, &accessor_two),
+        (&two, "/v1/kv/a", "3", &accessor_two),
         (&one, "/v1/kv/a?ttl=600s", "4", &accessor_one),
         (&two, &format!("/v1/kv/a?acquire={session}"), "5", &accessor_two),
         (&one, &format!("/v1/kv/a?release={session}"), "6", &accessor_one),

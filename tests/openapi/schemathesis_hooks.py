@@ -36,8 +36,6 @@ EXPECTED_400 = [
     r'\{"errorCode":(202|206|207|208),',
     r".* such as key=app/x|Invalid access \"list\"",
     r".* ID in URL and payload do not match",
-    # The body of a KV write has a schema only with `?import`.
-    r"Import failed after ",
     # A duration is out of range, or a glob or a time is malformed.
     r"Invalid (ttl|match|wait time|max_stale)|.*time: invalid duration|.*parsing time ",
     r"Invalid retention rule: MaxAge must be between ",
@@ -73,7 +71,6 @@ def before_call(context, case, kwargs):
     if case.operation.label == "GET /v1/kv/{key}" and "limit" in query:
         query.setdefault("recurse", "")
         query.pop("changed", None)
-        query.pop("export", None)
 
 
 @schemathesis.hook

@@ -67,11 +67,12 @@ def keys():
     call("PUT /v1/kv/app/config?explain", data="hello")
     call("PUT /v1/kv/app/config?cas=1&explain")
     call("PUT /v1/kv/app/heartbeat?ttl=1h&flags=42")
-    for query in ["", "raw", "explain", "novalue", "export"]:
+    for query in ["", "raw", "explain", "novalue"]:
         call(f"GET /v1/kv/app/config?{query}")
     for query in ["recurse", "keys&limit=1", "keys&separator=/", "recurse&count", "recurse&changed"]:
         call(f"GET /v1/kv/app/?{query}")
-    call("PUT /v1/kv/jobs/?import", json=[{"key": "a", "flags": 0, "value": "MQ=="}, {"key": "old/b"}])
+    call("PUT /v1/kv/jobs/a")
+    call("PUT /v1/kv/jobs/old/b")
     index = call("GET /v1/kv/jobs/?keys").headers["X-Consul-Index"]
     call("DELETE /v1/kv/jobs/a?explain")
     call("DELETE /v1/kv/jobs/old/?recurse")

@@ -458,7 +458,10 @@ test("search finds keys at all levels below the prefix, in any case, and follows
 });
 
 test("search reads further pages, and says when it has stopped at its limit", async () => {
-  const importKeys = (keys) => server.request("PUT", "/v1/kv/paged/?import", JSON.stringify(keys.map((key) => ({ key }))));
+  const importKeys = async (keys) => {
+    const ops = keys.map((key) => ({ KV: { Verb: "set", Key: `paged/${key}` } }));
+    while (ops.length > 0) await server.request("PUT", "/v1/txn", JSON.stringify(ops.splice(0, 128)));
+  };
   await importKeys([...Array.from({ length: 1001 }, (_, i) => `a b/${i}`), "z/paged"]);
   await page.goto(viewUrl("keys", { in: "paged/" }));
 

@@ -197,11 +197,7 @@ fn connect_failed(error: ClientError) -> CommandError {
 }
 
 /// Wraps the error of a failed query in Consul's message.
-#[expect(
-    clippy::needless_pass_by_value,
-    reason = "passed to `map_err`, which provides the error by value"
-)]
-pub(crate) fn query_failed(error: ClientError) -> CommandError {
+pub(crate) fn query_failed(error: impl Display) -> CommandError {
     CommandError(format!("Error querying Consul agent: {error}"))
 }
 

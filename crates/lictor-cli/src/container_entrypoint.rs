@@ -1,4 +1,4 @@
-//! The entry point of the container image. The image has no shell, so the binary itself applies the conventions of
+//! The entry point of the container image. The binary itself applies the conventions of
 //! Consul's image if it is invoked as `docker-entrypoint.sh`.
 
 use std::env;

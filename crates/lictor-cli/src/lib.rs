@@ -270,7 +270,7 @@ async fn dispatch(command: Command, ui: &mut Ui<'_>) -> ExitCodeResult {
         Command::Join(args) => commands::join_leave::join(&args, ui).await,
         Command::Keygen => commands::keygen::run(ui),
         Command::Keyring(args) => commands::keyring::run(&args, ui).await,
-        Command::Kv(command) => commands::kv::run(command, ui).await,
+        Command::Kv(command) => return commands::kv::run(command, ui).await,
         Command::Leave(args) => commands::join_leave::leave(&args, ui).await,
         Command::Lock(args) => return commands::lock::run(*args, ui).await,
         Command::Locks(args) => commands::locks::run(&args, ui).await,
@@ -400,7 +400,7 @@ mod tests {
         // The last words of the commands that change something, run a server, or write files.
         let others = "agent completion confirm create debug delete demo deregister event exec force-leave import init join \
                       keygen leave lock login logout mirror purge put raft-kv-demo recover register reload \
-                      remove-peer restore rollback save set set-agent-token set-config transfer-leader";
+                      remove-peer restore rollback save set set-agent-token set-config sync transfer-leader";
         let root = Cli::command();
         for name in commands() {
             let words = name.split(' ');

@@ -49,6 +49,11 @@ impl KvEntry {
             .map_err(|error| ClientError::InvalidResponse(format!("invalid value of {}: {error}", self.key)))
     }
 
+    /// Returns whether the key belongs to a [`Semaphore`](crate::Semaphore). No session holds the one that lists its holders.
+    pub fn is_semaphore(&self) -> bool {
+        self.flags == crate::lock::semaphore::SEMAPHORE_FLAGS
+    }
+
     /// Returns the value in Base64.
     pub fn base64(&self) -> String {
         STANDARD.encode(&self.value)

@@ -11,7 +11,7 @@ mod contender;
 mod election;
 mod guard;
 mod mutex;
-mod semaphore;
+pub(crate) mod semaphore;
 
 use std::time::Duration;
 

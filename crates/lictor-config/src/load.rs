@@ -51,7 +51,8 @@ pub struct ConfigSources {
     pub format: Option<ConfigFormat>,
     /// Values of command-line flags, keyed by configuration key.
     pub flags: Map<String, Value>,
-    /// Values of environment variables and automatically chosen ports, keyed by configuration key. All other sources override them.
+    /// Values of environment variables and automatically chosen ports, keyed by configuration key. All other sources
+    /// override them.
     pub environment: Map<String, Value>,
     /// Fragments from `-hcl`, which override flags and files.
     pub fragments: Vec<String>,

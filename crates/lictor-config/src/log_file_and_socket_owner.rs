@@ -1,10 +1,18 @@
-//! Resolves the settings of files that the agent creates: the log file's path and the ownership of Unix
+//! Resolves the settings of files that the agent creates: the paths of the log and status files, and the ownership of Unix
 //! sockets.
 
 use crate::audit;
 use crate::merged_config::MergedConfig;
 use crate::resolve_settings::{Result, invalid};
-use crate::runtime_config::LogFileSettings;
+use crate::runtime_config::{LogFileSettings, StatusFiles};
+
+pub(crate) fn status_files(merged: &MergedConfig, dev: bool) -> Result<StatusFiles> {
+    let (pid, ports) = (merged.path("pid_file"), merged.path("ports_file"));
+    if ports.is_some() && !dev {
+        return invalid("ports_file: requires -dev, because other agents need ports that outlast a restart");
+    }
+    Ok(StatusFiles { pid, ports })
+}
 
 /// Returns the log file settings, if `log_file` is set. If the path is a directory, the file is named
 /// `consul.log`, which is the name that existing tooling expects.

@@ -20,8 +20,7 @@ use crate::addr::{
 use crate::error::ConfigError;
 use crate::merged_config::MergedConfig;
 use crate::runtime_config::{
-    AutopilotSettings, DataDir, LogSettings, Ports, RequestSettings, RetryJoin, RuntimeConfig, StatusFiles,
-    WanSettings,
+    AutopilotSettings, DataDir, LogSettings, Ports, RequestSettings, RetryJoin, RuntimeConfig, WanSettings,
 };
 use crate::tls;
 use crate::watches::WatchConfig;
@@ -114,7 +113,7 @@ pub(crate) fn resolve(
         checks: merged.list("checks"),
         watches: watches(&merged)?,
         log: log(&merged)?,
-        status_files: status_files(&merged, dev)?,
+        status_files: log_file_and_socket_owner::status_files(&merged, dev)?,
         unsupported_keys,
         warnings,
         merged,
@@ -126,14 +125,6 @@ fn primary_datacenter(merged: &MergedConfig, own: &str) -> Result<String> {
     Ok(named
         .filter(|name| !name.is_empty())
         .unwrap_or_else(|| own.to_owned()))
-}
-
-fn status_files(merged: &MergedConfig, dev: bool) -> Result<StatusFiles> {
-    let (pid, ports) = (merged.path("pid_file"), merged.path("ports_file"));
-    if ports.is_some() && !dev {
-        return invalid("ports_file: requires -dev, because other agents need ports that outlast a restart");
-    }
-    Ok(StatusFiles { pid, ports })
 }
 
 fn log(merged: &MergedConfig) -> Result<LogSettings> {

@@ -3,7 +3,7 @@
 //! command's flags.
 //!
 //! ```text
-//! source ──sorted keys──> KeyDiff <──sorted keys── target
+//! source ──sorted keys──> Comparison <──sorted keys── target
 //!                            └──differences──> TxnWriter ──transactions──> target
 //! ```
 //!
@@ -20,7 +20,6 @@
 mod access_control;
 mod console;
 mod error;
-mod key_diff;
 mod metrics;
 mod mirror;
 mod non_kv_resources;

@@ -11,14 +11,15 @@ use std::sync::Arc;
 
 use indicatif::ProgressBar;
 use lictor_client::Client;
+use lictor_kv_diff::{Comparison, Difference};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::access_control::{acl_primary, target_weakness};
-use crate::key_diff::{Difference, KeyDiff, LockStates};
 use crate::metrics::MirrorMetrics;
 use crate::non_kv_resources::ResourceMirror;
 use crate::proxy;
+use crate::remote_store::LockStates;
 use crate::remote_store::{RemoteStore, STATE_PREFIX};
 use crate::txn_writer::{MirrorState, TxnWriter};
 use crate::write_tracker::WriteTracker;
@@ -359,18 +360,18 @@ impl Mirror {
             self.source.stream_entries("").await?,
             self.target.stream_entries("").await?,
         );
-        let mut diff = KeyDiff::new(source, target).await?;
+        let mut diff = Comparison::new(source, target).await?;
         let mut counts = [0; 3];
         while let Some(difference) = diff.next().await? {
-            let (kind, name) = match &difference {
-                Difference::Missing(entry) => (0, &entry.key),
-                Difference::Changed(entry) => (1, &entry.key),
-                Difference::Extra(name) => (2, name),
+            let kind = match difference {
+                Difference::Missing(_) => 0,
+                Difference::Changed { .. } => 1,
+                Difference::Extra(_) => 2,
             };
             counts[kind] += 1;
             let store = if kind == 2 { &self.target } else { &self.source };
             if counts.iter().sum::<u64>() <= LISTED_DIFFERENCES_MAX {
-                let name = store.full_key(name);
+                let name = store.full_key(difference.key());
                 self.bar
                     .suspend(|| console.line(&format!("{}: {name}", labels[kind])))?;
             }
@@ -382,11 +383,14 @@ impl Mirror {
             console.line(&format!("and {} more", total - LISTED_DIFFERENCES_MAX))?;
         }
         if total == 0 {
-            console.line(&format!("Source and target are identical: {} keys", diff.keys))?;
+            console.line(&format!(
+                "Source and target are identical: {} keys",
+                diff.wanted.count
+            ))?;
         } else {
             console.line(&format!(
                 "Compared {} source keys: {missing} {}, {changed} {}, {extra} {}",
-                diff.keys, labels[0], labels[1], labels[2]
+                diff.wanted.count, labels[0], labels[1], labels[2]
             ))?;
         }
         Ok(total > 0)

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
 use lictor_client::{ApiRequest, Client, ClientError};
+use lictor_kv_diff::Listing as _;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -1,12 +1,12 @@
 //! Read access to the source or target cluster, using only Consul's HTTP API.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes};
 use hyper::StatusCode;
 use lictor_client::KvEntry;
-use lictor_client::{ApiRequest, ApiResponse, Client, ClientError, ResponseStream};
-use lictor_proto::{JsonArraySplitter, go_compat};
+use lictor_client::{ApiRequest, ApiResponse, Client, ClientError};
+use lictor_kv_diff::{EntryStream, Listing, StreamedEntry, UnsortedError, is_url_safe};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -14,11 +14,8 @@ use crate::StepError;
 
 /// Prefix of the keys in which mirrors store their state. These keys are never copied.
 pub(crate) const STATE_PREFIX: &str = "lictor-mirror/";
-/// Timeout for the start of a response, and for each subsequent chunk of a streamed response.
+/// Timeout for the start of a response, and for each entry of a streamed response.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum size of one entry in a listing, in bytes. Generous, because Consul's value size limit is
-/// configurable.
-const ENTRY_MAX_BYTES: usize = 64 << 20;
 
 /// The direct children of a key prefix. Each child prefix appears once, with a trailing slash.
 #[derive(Debug)]
@@ -252,127 +249,82 @@ impl RemoteStore {
     }
 
     /// Streams all entries under `subtree` in key order.
-    pub(crate) async fn stream_entries(&mut self, subtree: &str) -> Result<EntryStream, StepError> {
+    pub(crate) async fn stream_entries(&mut self, subtree: &str) -> Result<MirroredKeys, StepError> {
         let path = format!("kv/{}", self.full_key(subtree));
         let request = ApiRequest::get(&path).with("recurse", "").with("consistent", "");
         let client = self.client.clone();
-        let stream = match timeout(RESPONSE_TIMEOUT, client.stream(request)).await {
-            Ok(Ok(stream)) => Some(stream),
-            Ok(Err(ClientError::Status {
-                status: StatusCode::NOT_FOUND,
-                ..
-            })) => None,
-            Ok(Err(error)) => return Err(error.into()),
-            Err(_) => {
-                return Err(StepError::Transient(format!(
-                    "Request to {} timed out",
-                    client.address()
-                )));
-            }
-        };
-        self.ensure_unfiltered(stream.as_ref().is_some_and(|stream| stream.is_filtered))?;
-        Ok(EntryStream {
-            store: Self::new(client, &self.prefix, &self.excluded),
-            stream,
-            objects: JsonArraySplitter::new(ENTRY_MAX_BYTES),
-            chunk: Bytes::new(),
+        let response = timeout(RESPONSE_TIMEOUT, client.stream_keys(request)).await;
+        let response = response
+            .map_err(|_| StepError::Transient(format!("Request to {} timed out", client.address())))??;
+        self.ensure_unfiltered(response.is_filtered)?;
+        Ok(MirroredKeys {
+            store: self.clone(),
+            entries: EntryStream::new(response),
+            count: 0,
+            locks: LockStates::new(),
         })
     }
 }
 
-/// A streamed recursive KV listing.
-#[derive(Debug)]
-pub(crate) struct EntryStream {
-    store: RemoteStore,
-    /// The response body, or `None` once it is exhausted.
-    stream: Option<ResponseStream>,
-    objects: JsonArraySplitter,
-    chunk: Bytes,
-}
+/// Maps each key that has ever been locked to its holder's session ID (empty if unlocked) and its `LockIndex`.
+pub(crate) type LockStates = BTreeMap<String, (String, u64)>;
 
-impl EntryStream {
-    /// Returns the next KV entry that is not excluded from mirroring, or `None` at the end of the listing.
-    pub(crate) async fn next(&mut self) -> Result<Option<KvEntry>, StepError> {
-        let stream_error = |store: &RemoteStore, reason: &dyn std::fmt::Display| {
-            StepError::Transient(format!(
-                "Failed to read the key listing from {}: {reason}",
-                store.client.address()
-            ))
-        };
-        while let Some(stream) = &mut self.stream {
-            let mut rest = &self.chunk[..];
-            let object = self.objects.next(&mut rest);
-            let read = self.chunk.len() - rest.len();
-            self.chunk.advance(read);
-            if let Some(object) = object.map_err(|reason| stream_error(&self.store, &reason))? {
-                let mut entry: KvEntry =
-                    serde_json::from_slice(&object).map_err(|error| stream_error(&self.store, &error))?;
-                if !entry.key.starts_with(&self.store.prefix) {
-                    return Err(stream_error(
-                        &self.store,
-                        &"the key listing response has keys outside the requested prefix",
-                    ));
-                }
-                entry.key.drain(..self.store.prefix.len());
-                // Skip keys that are not valid UTF-8, because their real bytes are lost. The server writes
-                // invalid bytes as the escape `\ufffd`, but writes a real U+FFFD unescaped.
-                let is_invalid_utf8 = entry.key.contains(char::REPLACEMENT_CHARACTER)
-                    && String::from_utf8_lossy(&object).contains("\\ufffd");
-                if !is_invalid_utf8 && !self.store.is_excluded(&entry.key) {
-                    return Ok(Some(entry));
-                }
-                continue;
-            }
-            match timeout(RESPONSE_TIMEOUT, stream.next()).await {
-                Ok(Ok(Some(chunk))) => self.chunk = chunk,
-                Ok(Ok(None)) => {
-                    self.objects
-                        .finish()
-                        .map_err(|reason| stream_error(&self.store, &reason))?;
-                    self.stream = None;
-                }
-                Ok(Err(error)) => return Err(stream_error(&self.store, &error)),
-                Err(_) => {
-                    return Err(stream_error(
-                        &self.store,
-                        &"timed out waiting for more data of the key listing",
-                    ));
-                }
-            }
-        }
-        Ok(None)
+pub(crate) fn record_lock(locks: &mut LockStates, entry: &KvEntry) {
+    if entry.session.is_none() && entry.lock_index == 0 {
+        locks.remove(&entry.key);
+    } else {
+        locks.insert(
+            entry.key.clone(),
+            (entry.session.clone().unwrap_or_default(), entry.lock_index),
+        );
     }
 }
 
-/// Returns `true` if a URL path can address `key`. Servers normalize paths such as `a//b`, `a/./b` and
-/// `a/../b`, and reject non-printable characters.
-pub(crate) fn is_url_safe(key: &str) -> bool {
-    let mut parts = key.split('/').rev();
-    let last = parts.next().unwrap_or_default();
-    // Detect non-printable characters by quoting the key: escaping them makes the result longer than the
-    // quotes and backslashes account for. Also reject U+FFFD, which may stand for invalid UTF-8 in the real
-    // key.
-    let is_printable =
-        go_compat::quote(key.as_bytes()).len() == key.len() + 2 + key.matches(['"', '\\']).count();
-    is_printable
-        && !key.contains(char::REPLACEMENT_CHARACTER)
-        && ![".", ".."].contains(&last)
-        && parts.all(|part| !["", ".", ".."].contains(&part))
+/// A streamed list of the keys that are mirrored, with relative names.
+#[derive(Debug)]
+pub(crate) struct MirroredKeys {
+    store: RemoteStore,
+    entries: EntryStream,
+    /// The number of keys returned so far, and their locks.
+    pub(crate) count: u64,
+    pub(crate) locks: LockStates,
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+impl Listing for MirroredKeys {
+    type Error = StepError;
 
-    #[test]
-    fn keys_that_servers_normalize_are_not_url_safe() {
-        for key in ["a", "a/", "a/b", "a/.b", "a/b..", "", "\u{fc} \"\\"] {
-            assert!(is_url_safe(key), "{key:?}");
+    async fn next(&mut self) -> Result<Option<KvEntry>, StepError> {
+        let failed = |reason: &dyn std::fmt::Display| {
+            let address = self.store.client.address();
+            StepError::Transient(format!("Failed to read the key listing from {address}: {reason}"))
+        };
+        loop {
+            let next = timeout(RESPONSE_TIMEOUT, self.entries.next()).await;
+            let next = next.map_err(|_| failed(&"timed out waiting for more data of the key listing"))?;
+            let Some(StreamedEntry {
+                mut entry,
+                is_key_lossy,
+            }) = next.map_err(|error| failed(&error))?
+            else {
+                return Ok(None);
+            };
+            if !entry.key.starts_with(&self.store.prefix) {
+                return Err(failed(
+                    &"the key listing response has keys outside the requested prefix",
+                ));
+            }
+            entry.key.drain(..self.store.prefix.len());
+            if !is_key_lossy && !self.store.is_excluded(&entry.key) {
+                self.count += 1;
+                record_lock(&mut self.locks, &entry);
+                return Ok(Some(entry));
+            }
         }
-        for key in [
-            "/", "/a", "a//b", "a//", "./a", "a/./b", "a/../b", "a/..", ".", "a\tb",
-        ] {
-            assert!(!is_url_safe(key), "{key:?}");
-        }
+    }
+}
+
+impl From<UnsortedError> for StepError {
+    fn from(error: UnsortedError) -> Self {
+        Self::Transient(error.to_string())
     }
 }

@@ -9,11 +9,12 @@ use std::collections::BTreeSet;
 use hyper::StatusCode;
 use lictor_client::KvEntry;
 use lictor_client::{ApiRequest, ApiResponse, Client, ClientError, TxnFailure, TxnOp};
+use lictor_kv_diff::{TxnBatch, is_url_safe};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::remote_store::{RESPONSE_TIMEOUT, RemoteStore, is_url_safe};
+use crate::remote_store::{RESPONSE_TIMEOUT, RemoteStore};
 use crate::{MirrorDataKind, StepError};
 
 /// Maximum number of operations per transaction, including the leading `check-index` operation. Every Consul
@@ -65,9 +66,7 @@ pub(crate) struct TxnWriter {
     pub(crate) state_key: String,
     modify_index: u64,
     pub(crate) state: MirrorState,
-    /// JSON-encoded operations of the pending batch, each preceded by a comma.
-    batch: Vec<u8>,
-    count: usize,
+    batch: TxnBatch,
     in_flight: JoinSet<Result<(), StepError>>,
 }
 
@@ -78,8 +77,7 @@ impl TxnWriter {
             state_key,
             modify_index: 0,
             state,
-            batch: Vec::new(),
-            count: 0,
+            batch: TxnBatch::new(OPS_MAX - 1, BATCH_BYTES),
             in_flight: JoinSet::new(),
         }
     }
@@ -109,8 +107,7 @@ impl TxnWriter {
     /// failure.
     pub(crate) async fn fence(&mut self) -> Result<(), StepError> {
         self.in_flight = JoinSet::new();
-        self.batch.clear();
-        self.count = 0;
+        self.batch.take();
         if self.state.turn > 0
             && self
                 .load_state()
@@ -125,12 +122,9 @@ impl TxnWriter {
 
     /// Saves the mirror's state in the target cluster with check-and-set.
     pub(crate) async fn save_state(&mut self) -> Result<(), StepError> {
-        let value =
-            serde_json::to_vec(&self.state).map_err(|error| StepError::Permanent(error.to_string()))?;
+        let value = serde_json::to_vec(&self.state).map_err(encoding_failed)?;
         let op = TxnOp::check_and_set(&self.state_key, self.modify_index, value);
-        let mut body = b"[".to_vec();
-        encode_op(&mut body, &op)?;
-        body.push(b']');
+        let body = serde_json::to_vec(&[op]).map_err(encoding_failed)?;
         let result: serde_json::Value = send_txn(&self.client, body).await?.json()?;
         let index = result["Results"][0]["KV"]["ModifyIndex"].as_u64();
         self.modify_index = index.ok_or_else(|| {
@@ -156,22 +150,19 @@ impl TxnWriter {
         if value_bytes > BATCH_BYTES && is_url_safe(&key) {
             return self.set_large_value(&key, entry).await;
         }
-        self.add(
-            &TxnOp::put(&key, &entry.value).with_flags(entry.flags),
-            key.len() + value_bytes,
-        )
-        .await
+        self.add(&TxnOp::put(&key, &entry.value).with_flags(entry.flags))
+            .await
     }
 
     pub(crate) async fn delete(&mut self, target: &RemoteStore, name: &str) -> Result<(), StepError> {
         let key = target.full_key(name);
-        self.add(&TxnOp::delete(&key), key.len()).await
+        self.add(&TxnOp::delete(&key)).await
     }
 
     /// Writes a value that is too large for a transaction with a plain `PUT`. The check that this mirror
     /// still owns the target prefix is sent first as a separate request, so the two are not atomic.
     async fn set_large_value(&mut self, key: &str, entry: &KvEntry) -> Result<(), StepError> {
-        let check = self.fenced_txn_body(b"")?;
+        let check = self.fenced_txn_body(None)?;
         send_txn(&self.client, check).await?;
         let path = format!("kv/{key}");
         let request = ApiRequest::put(&path, entry.value.clone()).with("flags", entry.flags.to_string());
@@ -179,37 +170,24 @@ impl TxnWriter {
         Ok(())
     }
 
-    async fn add(&mut self, op: &TxnOp, len_bytes: usize) -> Result<(), StepError> {
-        if self.batch.len() + len_bytes > BATCH_BYTES {
-            self.flush().await?;
-        }
-        self.batch.push(b',');
-        encode_op(&mut self.batch, op)?;
-        self.count += 1;
-        if self.count + 1 == OPS_MAX {
-            self.flush().await?;
-        }
-        Ok(())
+    async fn add(&mut self, op: &TxnOp) -> Result<(), StepError> {
+        let full = self.batch.push(op).map_err(encoding_failed)?;
+        self.send(full).await
     }
 
-    /// Builds a transaction body: a `check-index` on the mirror's saved state, followed by `ops`, in which
-    /// each operation is preceded by a comma.
-    fn fenced_txn_body(&self, ops: &[u8]) -> Result<Vec<u8>, StepError> {
+    /// Builds a transaction body: a `check-index` on the mirror's saved state, followed by the elements of the JSON array `ops`.
+    fn fenced_txn_body(&self, ops: Option<&[u8]>) -> Result<Vec<u8>, StepError> {
         let check = TxnOp::check_index(&self.state_key, self.modify_index);
-        let mut body = b"[".to_vec();
-        encode_op(&mut body, &check)?;
-        body.extend_from_slice(ops);
-        body.push(b']');
-        Ok(body)
+        let check = serde_json::to_vec(&[check]).map_err(encoding_failed)?;
+        Ok(match ops {
+            Some(ops) => [&check[..check.len() - 1], b",", &ops[1..]].concat(),
+            None => check,
+        })
     }
 
-    async fn flush(&mut self) -> Result<(), StepError> {
-        if self.count == 0 {
-            return Ok(());
-        }
-        let body = self.fenced_txn_body(&self.batch)?;
-        self.batch.clear();
-        self.count = 0;
+    async fn send(&mut self, ops: Option<Vec<u8>>) -> Result<(), StepError> {
+        let Some(ops) = ops else { return Ok(()) };
+        let body = self.fenced_txn_body(Some(&ops))?;
         if self.in_flight.len() == INFLIGHT_TXNS_MAX {
             self.wait_for_one().await?;
         }
@@ -228,7 +206,8 @@ impl TxnWriter {
 
     /// Sends the pending batch and waits for all in-flight transactions.
     pub(crate) async fn drain(&mut self) -> Result<(), StepError> {
-        self.flush().await?;
+        let last = self.batch.take();
+        self.send(last).await?;
         while !self.in_flight.is_empty() {
             self.wait_for_one().await?;
         }
@@ -243,8 +222,8 @@ fn takeover_error() -> StepError {
     )
 }
 
-fn encode_op(body: &mut Vec<u8>, op: &TxnOp) -> Result<(), StepError> {
-    serde_json::to_writer(body, op).map_err(|error| StepError::Permanent(error.to_string()))
+fn encoding_failed(error: impl std::fmt::Display) -> StepError {
+    StepError::Permanent(error.to_string())
 }
 
 /// Sends a transaction to the target cluster. Its first operation must check or update the mirror's saved

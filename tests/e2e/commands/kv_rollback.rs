@@ -2,49 +2,63 @@
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use lictor_tests::Server;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::Cli;
 use super::kv_history::{put, start};
 use crate::acl::{AclServer, MANAGEMENT_TOKEN};
 
-/// Rolls back `app/`. Returns the exit code, and stdout followed by stderr.
+/// Rolls back `app/`.
 fn rollback(cli: &Cli, to: u64, flags: &[&str]) -> Result<(i32, String)> {
     let to = format!("-to={to}");
-    let output = cli.run(&[&["kv", "rollback", "-recurse", &to], flags, &["app/"]].concat())?;
+    outcome(
+        cli,
+        &[&["kv", "rollback", "-recurse", &to], flags, &["app/"]].concat(),
+    )
+}
+
+/// Runs a command. Returns the exit code, and stdout followed by stderr.
+pub(super) fn outcome(cli: &Cli, args: &[&str]) -> Result<(i32, String)> {
+    let output = cli.run(args)?;
     let text = String::from_utf8([output.stdout, output.stderr].concat())?;
     Ok((output.status.code().context("the command was killed")?, text))
 }
 
 /// Returns the names, flags and values of the keys under `app/`.
 fn contents(server: &Server) -> Result<String> {
-    Ok(server.get("/v1/kv/app/?export")?.text())
+    Cli::lictor(server)?.output(&["kv", "export", "app/"])
 }
 
-fn value(server: &Server, key: &str) -> Result<Option<String>> {
+pub(super) fn value(server: &Server, key: &str) -> Result<Option<String>> {
     let response = server.get(&format!("/v1/kv/{key}?raw"))?;
     Ok((response.status == 200).then(|| response.text()))
 }
 
 /// Writes the keys `app/key 000` and so on, and returns the index of the last write.
 fn put_many(server: &Server, count: usize, value: &str) -> Result<u64> {
-    let entry = |number| json!({"key": format!("key {number:03}"), "value": STANDARD.encode(value)});
-    let entries: Value = (0..count).map(entry).collect();
-    ensure!(server.put("/v1/kv/app/?import", entries.to_string())?.status == 200);
+    server.put_all((0..count).map(|number| (format!("app/key {number:03}"), value)))?;
     server.get("/v1/kv/app/?keys")?.index()
 }
 
-/// Rolls back through a proxy that calls `interfere` before it forwards the `nth` request, counted from 0, whose
-/// request line contains `pattern`.
 fn rollback_with_interference(
     server: &Server,
     to: u64,
+    request: (&str, usize),
+    interfere: impl Fn() -> Result<()> + Sync,
+) -> Result<(i32, String)> {
+    with_interference(server, |cli| rollback(cli, to, &[]), request, interfere)
+}
+
+/// Runs a command through a proxy that calls `interfere` before it forwards the `nth` request, counted from 0, whose
+/// request line contains `pattern`.
+pub(super) fn with_interference(
+    server: &Server,
+    command: impl Fn(&Cli) -> Result<(i32, String)> + Sync,
     (pattern, nth): (&str, usize),
     interfere: impl Fn() -> Result<()> + Sync,
 ) -> Result<(i32, String)> {
@@ -53,39 +67,47 @@ fn rollback_with_interference(
         address: listener.local_addr()?.to_string(),
         ..Cli::lictor(server)?
     };
-    let mut upstream = TcpStream::connect(server.http_addr())?;
-    let mut responses = upstream.try_clone()?;
+    let (matches, is_finished) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let relay = |mut client: TcpStream, mut upstream: &TcpStream| -> Result<()> {
+        let mut buffer = vec![0; 64 * 1024];
+        // The client waits for each response, so a request line is always at the start of a read.
+        while let Ok(len @ 1..) = client.read(&mut buffer) {
+            let text = String::from_utf8_lossy(&buffer[..len]);
+            let is_match = text.lines().next().is_some_and(|line| line.contains(pattern));
+            if is_match && matches.fetch_add(1, Ordering::Relaxed) == nth {
+                interfere()?;
+            }
+            upstream.write_all(&buffer[..len])?;
+        }
+        Ok(())
+    };
     thread::scope(|scope| {
         let command = scope.spawn(|| {
-            let result = rollback(&cli, to, &[]);
-            // Unblock `accept` in case the command failed before it connected.
+            let result = command(&cli);
+            is_finished.store(true, Ordering::Relaxed);
+            // This unblocks `accept`.
             let _ = TcpStream::connect(&cli.address);
             result
         });
-        let (mut client, _) = listener.accept()?;
-        let mut to_client = client.try_clone()?;
-        scope.spawn(move || io::copy(&mut responses, &mut to_client));
-        let (mut buffer, mut matches) = (vec![0; 64 * 1024], 0);
-        let mut relay = || -> Result<()> {
-            // The client waits for each response, so a request line is always at the start of a read.
-            while let len @ 1.. = client.read(&mut buffer)? {
-                let text = String::from_utf8_lossy(&buffer[..len]);
-                if text.lines().next().is_some_and(|line| line.contains(pattern)) {
-                    if matches == nth {
-                        interfere()?;
-                    }
-                    matches += 1;
-                }
-                upstream.write_all(&buffer[..len])?;
-            }
-            Ok(())
-        };
-        let relayed = relay();
-        let _ = (upstream.shutdown(Shutdown::Both), client.shutdown(Shutdown::Both));
+        let mut relays = Vec::new();
+        while let (client, _) = listener.accept()?
+            && !is_finished.load(Ordering::Relaxed)
+        {
+            let upstream = TcpStream::connect(server.http_addr())?;
+            let (mut responses, mut to_client) = (upstream.try_clone()?, client.try_clone()?);
+            scope.spawn(move || io::copy(&mut responses, &mut to_client));
+            relays.push(scope.spawn(move || {
+                let relayed = relay(client, &upstream);
+                let _ = upstream.shutdown(Shutdown::Both);
+                relayed
+            }));
+        }
         let result = command.join().ok().context("the command's thread panicked")??;
-        relayed?;
+        for relay in relays {
+            relay.join().ok().context("a relay's thread panicked")??;
+        }
         ensure!(
-            matches > nth,
+            matches.load(Ordering::Relaxed) > nth,
             "the command sent too few requests with {pattern}: {result:?}"
         );
         Ok(result)

@@ -171,6 +171,27 @@ impl Client {
         self.request("PUT", target, &[], body.as_ref())
     }
 
+    /// Writes pairs of a key and its value in transactions of up to 128 keys. Each key's flags are its position.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a transaction fails.
+    pub fn put_all<V: AsRef<[u8]>>(&mut self, entries: impl IntoIterator<Item = (String, V)>) -> Result<()> {
+        let mut entries = entries.into_iter().enumerate().peekable();
+        let (mut ops, mut len_bytes) = (Vec::new(), 0);
+        while let Some((flags, (key, value))) = entries.next() {
+            len_bytes += key.len() + value.as_ref().len();
+            let value = base64::engine::general_purpose::STANDARD.encode(value);
+            ops.push(serde_json::json!({"KV": {"Verb": "set", "Key": key, "Flags": flags, "Value": value}}));
+            if ops.len() == 128 || len_bytes >= 256 << 10 || entries.peek().is_none() {
+                let response = self.put("/v1/txn", Value::from(std::mem::take(&mut ops)).to_string())?;
+                anyhow::ensure!(response.status == 200, "{}", response.text());
+                len_bytes = 0;
+            }
+        }
+        Ok(())
+    }
+
     /// Sends a DELETE request.
     ///
     /// # Errors

@@ -325,6 +325,15 @@ impl Server {
         self.client().put(target, body)
     }
 
+    /// Writes many keys. See [`Client::put_all`].
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a transaction fails.
+    pub fn put_all<V: AsRef<[u8]>>(&self, entries: impl IntoIterator<Item = (String, V)>) -> Result<()> {
+        self.client().put_all(entries)
+    }
+
     /// Sends a DELETE request on a new connection.
     ///
     /// # Errors

@@ -23,6 +23,11 @@ pub(crate) enum KvCommand {
     Export(ExportArgs),
     /// Import keys from JSON produced by `kv export`.
     Import(ImportArgs),
+    /// Make the keys under a prefix equal to a directory or an export file.
+    ///
+    /// The sync writes only what differs, and stops if another client changes a key that it is about to write. It is atomic
+    /// if its changes fit into one transaction. It never changes a key that is locked or has a TTL.
+    Sync(SyncArgs),
     /// List the versions of a key, or the deleted keys with a prefix.
     History(HistoryArgs),
     /// Restore a key, or all keys with a prefix, to their state at an earlier index.
@@ -167,6 +172,22 @@ pub(crate) struct ImportArgs {
     /// Prefix under which to store the imported keys.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) prefix: String,
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SyncArgs {
+    /// Directory with one file for each key, or a file from `kv export` whose keys begin with PREFIX, or - for stdin.
+    pub(crate) source: String,
+    /// Prefix of the keys, or / for all keys. A missing final slash is added.
+    pub(crate) prefix: String,
+    /// Print the differences, and write nothing. The exit code is 2 if there are any.
+    #[arg(long)]
+    pub(crate) dry_run: Option<bool>,
+    /// Delete the keys under the prefix that the source lacks.
+    #[arg(long)]
+    pub(crate) prune: Option<bool>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }

@@ -117,6 +117,16 @@ impl From<&ApiResponse> for AclHeaders {
     }
 }
 
+impl From<&lictor_client::ResponseStream> for AclHeaders {
+    fn from(response: &lictor_client::ResponseStream) -> Self {
+        Self {
+            is_filtered: response.is_filtered,
+            is_default_deny: response.is_default_allow == Some(false),
+            is_outage: false,
+        }
+    }
+}
+
 /// Warns if ACLs hid a part of a list, or may have. The server does not tell a client without a token.
 pub(super) async fn warn_about_acls(client: &Client, list: AclHeaders, ui: &mut Ui<'_>) -> CommandResult {
     if list.is_filtered {

@@ -1,13 +1,16 @@
 //! Implements the `kv` subcommands. Output, messages and exit codes match those observed from Consul 1.20.6.
 
 mod delete;
+mod dry_run_output;
 mod du;
 mod get;
 mod history;
 mod import_export;
+mod plan;
 mod put;
 mod retention;
 mod rollback;
+mod sync;
 #[cfg(test)]
 mod tests;
 
@@ -16,11 +19,11 @@ use std::borrow::Cow;
 use lictor_client::{KvEntry, strip_leading_slash};
 use lictor_proto::go_compat;
 
-use super::{CommandError, CommandResult, Ui};
+use super::{CommandError, CommandResult, ExitCodeResult, Ui};
 use crate::args::kv::KvCommand;
 pub(crate) use import_export::progress_bar;
 
-pub(crate) async fn run(command: KvCommand, ui: &mut Ui<'_>) -> CommandResult {
+pub(crate) async fn run(command: KvCommand, ui: &mut Ui<'_>) -> ExitCodeResult {
     match command {
         KvCommand::Get(args) => get::run(args, ui).await,
         KvCommand::Put(args) => put::run(args, ui).await,
@@ -28,9 +31,17 @@ pub(crate) async fn run(command: KvCommand, ui: &mut Ui<'_>) -> CommandResult {
         KvCommand::Du(args) => du::run(&args, ui).await,
         KvCommand::Export(args) => import_export::export(args, ui).await,
         KvCommand::Import(args) => import_export::import(args, ui).await,
+        KvCommand::Sync(args) => return sync::run(args, ui).await,
         KvCommand::History(args) => history::run(args, ui).await,
         KvCommand::Rollback(args) => rollback::run(args, ui).await,
         KvCommand::Retention(command) => retention::run(command, ui).await,
+    }
+    .map(|()| 0)
+}
+
+impl From<lictor_kv_diff::UnsortedError> for CommandError {
+    fn from(error: lictor_kv_diff::UnsortedError) -> Self {
+        Self::error(error)
     }
 }
 

@@ -11,7 +11,7 @@ use crate::clock::BootTime;
 use crate::{ApiRequest, KvEntry, Loss, kv};
 
 /// The flags that identify the keys of a semaphore. Consul's client library sets and checks the same value.
-const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
+pub(crate) const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 /// The name of the lock key, under the semaphore's prefix.
 const LOCK_KEY: &str = ".lock";
 

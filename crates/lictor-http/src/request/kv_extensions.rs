@@ -38,8 +38,6 @@ pub(crate) struct KvExtensions<'a> {
     pub(crate) is_changed: bool,
     /// `?explain`: include the author of each KV entry (the ACL token and time of its last write).
     pub(crate) explain: bool,
-    /// `?export`: return all matching KV entries in the format that a write with `?import` accepts.
-    pub(crate) is_export: bool,
     /// `?at`, `?history`, `?deleted` or `?each`.
     pub(crate) history: Option<HistoryRead>,
 }
@@ -129,7 +127,7 @@ impl<'a> KvExtensions<'a> {
                 b"count" => extensions.is_count = true,
                 b"changed" => extensions.is_changed = true,
                 b"explain" => extensions.explain = true,
-                b"export" => extensions.is_export = true,
+                b"export" => return Err(removed_param("export")),
                 b"at" | b"history" | b"deleted" | b"each" if extensions.history.is_none() => {
                     extensions.history = HistoryRead::parse(query)?;
                 }
@@ -159,7 +157,6 @@ impl<'a> KvExtensions<'a> {
             || self.is_reverse
             || self.is_count
             || self.is_changed
-            || self.is_export
     }
 
     fn check_conflicts(&self) -> Result<(), ApiError> {
@@ -167,18 +164,16 @@ impl<'a> KvExtensions<'a> {
         let selects = self.is_reverse || self.is_count || self.matching.is_some();
         let is_each = self.history == Some(HistoryRead::Each);
         let conflict = if is_each {
-            if self.is_changed && !selects && !self.is_export && self.after.is_none() {
+            if self.is_changed && !selects && self.after.is_none() {
                 return Ok(());
             }
-            "?each requires ?changed, and cannot be combined with ?after, ?reverse, ?count, ?match or ?export"
-        } else if self.history.is_some() && (self.is_changed || self.is_export) {
-            "?at, ?history and ?deleted cannot be combined with ?changed or ?export"
+            "?each requires ?changed, and cannot be combined with ?after, ?reverse, ?count or ?match"
+        } else if self.history.is_some() && self.is_changed {
+            "?at, ?history and ?deleted cannot be combined with ?changed"
         } else if selects && matches!(self.history, Some(HistoryRead::Versions { .. })) {
             "?history cannot be combined with ?reverse, ?count or ?match"
-        } else if self.is_changed && (is_paged || self.is_export || self.matching.is_some()) {
-            "?changed cannot be combined with ?limit, ?after, ?reverse, ?count, ?match or ?export"
-        } else if self.is_export && (is_paged || self.no_value || self.matching.is_some()) {
-            "?export cannot be combined with ?limit, ?after, ?reverse, ?count, ?match or ?novalue"
+        } else if self.is_changed && (is_paged || self.matching.is_some()) {
+            "?changed cannot be combined with ?limit, ?after, ?reverse, ?count or ?match"
         } else {
             return Ok(());
         };
@@ -186,6 +181,13 @@ impl<'a> KvExtensions<'a> {
             "Conflicting parameters: {conflict}\n"
         )))
     }
+}
+
+/// Returns the error for `?import` and `?export` of release 0.1.0. If they were ignored, an import would be stored as one value.
+pub(crate) fn removed_param(name: &str) -> ApiError {
+    ApiError::bad_request(format!(
+        "Unsupported parameter: ?{name} has been removed; use `lictor kv {name}` or `lictor kv sync`\n"
+    ))
 }
 
 /// Returns `true` if a read may scan many rows or compile patterns before its response can start.
@@ -294,7 +296,7 @@ mod tests {
             "match=[a",
             "changed&limit=5",
             "changed&match=*",
-            "export&reverse",
+            "export",
         ] {
             let text = parse(query).unwrap_err();
             assert!(

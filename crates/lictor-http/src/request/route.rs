@@ -184,7 +184,7 @@ pub(crate) enum BodyKind {
 }
 
 /// The parameters with which a KV request addresses all keys that have a prefix.
-pub(crate) const LIST_PARAMS: [&str; 5] = ["recurse", "keys", "export", "import", "deleted"];
+pub(crate) const LIST_PARAMS: [&str; 3] = ["recurse", "keys", "deleted"];
 
 /// Lictor's parameters that change the effect of a write. If a route ignored one, a key that was meant to expire would be
 /// permanent, or a client that meant to wait for a lock would not.
@@ -256,15 +256,6 @@ impl Route {
     pub(crate) fn is_cached(&self, path: &[u8], query: Query<'_>) -> bool {
         self.cached_suffix
             .is_some_and(|suffix| query.has("cached") && path.ends_with(suffix.as_bytes()))
-    }
-
-    /// Returns how a write with this query is repeated. An import has many commands.
-    pub(crate) fn repeat(&self, query: Query<'_>) -> Repeat {
-        if self.policy.keys == Keys::InPath && query.has("import") {
-            Repeat::Never
-        } else {
-            self.repeat
-        }
     }
 
     /// Returns whether a request with this method may change the state.

@@ -87,12 +87,6 @@ impl ApiError {
         self
     }
 
-    /// Prepends `prefix` to the error message.
-    pub(crate) fn prefixed(mut self, prefix: std::fmt::Arguments<'_>) -> Self {
-        self.text = format!("{prefix}{}", self.text).into();
-        self
-    }
-
     /// Turns a failure to send the results of a transaction into a 500 that says that the transaction was applied.
     pub(crate) fn after_commit(self) -> Self {
         ProposeError::ResultsUnavailable(self.text.trim_end().to_owned()).into()

@@ -28,9 +28,7 @@ use crate::wire::kv_json::{push_row, row_len_bound};
 use lictor_proto::go_compat;
 
 pub(crate) mod changes_since_index;
-mod export;
 mod history;
-mod import;
 mod list;
 mod write_diagnostics;
 
@@ -95,16 +93,6 @@ pub(crate) fn serve(ctx: RequestContext) -> HandlerFuture {
 pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     let view = plan(ctx.param(), ctx.query(), ctx.authz().clone())?;
-    if ctx.is_stream()
-        && view
-            .extensions
-            .as_ref()
-            .is_some_and(|extensions| extensions.is_export)
-    {
-        return Err(ApiError::bad_request(
-            "Conflicting parameters: ?export cannot be sent as text/event-stream; use ?recurse\n",
-        ));
-    }
     if matches!(view.history_read(), Some(HistoryRead::At(_)))
         && (options.cursor.index != 0 || ctx.is_stream())
     {
@@ -165,7 +153,7 @@ fn plan<'a>(key: &'a [u8], query: Query<'a>, reader: RequestAuthorizer) -> Resul
 
 impl KvExtensions<'_> {
     fn implies_recurse(&self) -> bool {
-        self.is_export || self.history == Some(HistoryRead::Deleted)
+        self.history == Some(HistoryRead::Deleted)
     }
 
     fn check_mode(&self, mode: &ReadMode<'_>) -> Result<(), ApiError> {
@@ -178,11 +166,11 @@ impl KvExtensions<'_> {
         }
         let needs = match mode {
             ReadMode::Single { .. } if !self.applies_to_single_key() => "?recurse or ?keys",
-            ReadMode::Keys { .. } if self.is_changed || self.is_export => "?recurse without ?keys",
+            ReadMode::Keys { .. } if self.is_changed => "?recurse without ?keys",
             _ => return Ok(()),
         };
         let text = format!(
-            "Conflicting parameters: ?limit, ?after, ?match, ?reverse, ?count, ?changed and ?export \
+            "Conflicting parameters: ?limit, ?after, ?match, ?reverse, ?count and ?changed \
          apply only to key listings; this request requires {needs}\n"
         );
         Err(ApiError::bad_request(text))
@@ -297,12 +285,8 @@ impl View for KvView<'_> {
     fn sharing(&self, state: &State, is_woken: bool) -> Option<Sharing<'_>> {
         let scope = ReadScope::Keys(self.key);
         match (&self.mode, self.extensions.as_deref()) {
-            // The details of a write and the history depend on other permissions. An export is never indented or compressed.
-            (_, Some(extensions))
-                if extensions.explain || extensions.history.is_some() || extensions.is_export =>
-            {
-                None
-            }
+            // The details of a write and the history depend on other permissions.
+            (_, Some(extensions)) if extensions.explain || extensions.history.is_some() => None,
             (ReadMode::Single { .. }, _) => {
                 let row = state.kv_get(self.key).filter(|_| is_woken)?;
                 (row.value().len() >= SHARED_VALUE_MIN_BYTES).then(|| Sharing::new(scope, row.modify_index()))
@@ -356,7 +340,6 @@ impl KvView<'_> {
                 let spans = [KeySelector::Prefix(self.key)];
                 changes_since_index::reply(state, &spans, since, !extensions.no_value, &self.reader)
             }
-            ReadMode::Recurse if extensions.is_export => export::reply(state, self.key, &self.reader),
             _ if extensions.is_count => self.list().count(state),
             _ => self.list().page(state),
         }
@@ -435,10 +418,7 @@ async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let wait = ctx.read_options()?.wait;
     let exclusive_count = EXCLUSIVE.iter().filter(|name| query.has(name)).count();
     if query.has("import") {
-        if exclusive_count > 0 || ["flags", "ttl", "queue"].iter().any(|name| query.has(name)) {
-            return Err(conflicting_flags(query));
-        }
-        return import::put(ctx).await;
+        return Err(crate::request::kv_extensions::removed_param("import"));
     }
     if ctx.param().is_empty() {
         return Err(ApiError::bad_request("Missing key name"));
@@ -715,16 +695,10 @@ mod tests {
         let is_rejected =
             |raw: &'static str| plan(b"k", Query::new(raw.as_bytes()), RequestAuthorizer::default()).is_err();
 
-        for raw in [
-            "limit=1",
-            "count",
-            "changed&index=5",
-            "keys&changed",
-            "keys&export",
-        ] {
+        for raw in ["limit=1", "count", "changed&index=5", "keys&changed", "export"] {
             assert!(is_rejected(raw), "{raw}");
         }
-        for raw in ["novalue", "recurse&changed&novalue", "keys&limit=1", "export"] {
+        for raw in ["novalue", "recurse&changed&novalue", "keys&limit=1"] {
             assert!(!is_rejected(raw), "{raw}");
         }
     }

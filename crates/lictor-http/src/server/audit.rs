@@ -64,7 +64,7 @@ const VALUE_ESCAPES: &AsciiSet = &PATH_ESCAPES.add(b'&').add(b'+');
 /// How long the audit log waits to learn of a token that this agent does not know.
 const TOKEN_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Query parameters that are safe to log. Others may contain tokens or values.
-const LOGGED_PARAMS: [&str; 26] = [
+const LOGGED_PARAMS: [&str; 24] = [
     "acquire",
     "addr",
     "address",
@@ -76,11 +76,9 @@ const LOGGED_PARAMS: [&str; 26] = [
     "deleted",
     "each",
     "enable",
-    "export",
     "flags",
     "history",
     "id",
-    "import",
     "key",
     "keys",
     "log",

@@ -31,7 +31,7 @@ pub(super) fn is_for_leader(route: &Route, verb: Verb, query: Query<'_>, class: 
     class == RequestClass::Small
         && route.policy.runs_on == RunsOn::Server
         && matches!(route.policy.leader, Leader::Required | Leader::Authorizes)
-        && (verb == Verb::Get || route.repeat(query) != Repeat::Never)
+        && (verb == Verb::Get || route.repeat != Repeat::Never)
         // A readiness probe asks about the upstream server.
         && !query.has("noforward")
 }

@@ -97,7 +97,7 @@ impl Diverter {
                     || matches!(read_options::consistency(query), Ok(Consistency::Stale)))
         };
         // A handler that cannot be repeated cannot be abandoned either.
-        let is_repeatable = || ctx.verb == Verb::Get || route.repeat(query) != Repeat::Never;
+        let is_repeatable = || ctx.verb == Verb::Get || route.repeat != Repeat::Never;
         route.policy.runs_on == RunsOn::Server
             && route.policy.leader != Leader::Optional
             && route.body != BodyKind::Snapshot
@@ -105,7 +105,7 @@ impl Diverter {
             && ctx.api.node.can_divert()
             && !is_stale()
             && !query.has("noforward")
-            && (is_repeatable() || ctx.api.node.is_lagging() && !query.has("import"))
+            && (is_repeatable() || ctx.api.node.is_lagging())
     }
 
     /// Copies a request that [`Self::accepts`]. `identity` is that of its write.

@@ -225,7 +225,7 @@ impl Exchange {
             ..
         } = outgoing;
         let (route, query) = (self.route, query_of(&parts));
-        let repeat = route.repeat(query);
+        let repeat = route.repeat;
         let is_stale = route.body == BodyKind::Transaction
             && matches!(read_options::consistency(query), Ok(Consistency::Stale));
         let is_for_leader = !is_stale

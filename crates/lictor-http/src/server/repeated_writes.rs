@@ -27,7 +27,7 @@ pub(super) fn identify(
     if ctx.verb == Verb::Get {
         return Ok(None);
     }
-    let is_repeatable = ctx.route.repeat(ctx.query()) != Repeat::Never;
+    let is_repeatable = ctx.route.repeat != Repeat::Never;
     let received = match ctx.caller.peer() {
         Some(TunnelPeer::Agent | TunnelPeer::Server | TunnelPeer::ForeignServer) => {
             decode_identity(&parts.headers)

@@ -302,17 +302,15 @@ async fn shutdown_ends_event_streams() {
 }
 
 #[tokio::test]
-async fn export_matches_cli_format() {
+async fn removed_import_and_export_are_refused() {
     let server = TestServer::start().await;
     let mut client = server.connect().await;
-    client.put("/v1/kv/p/a%22?flags=7", "1").await;
-    client.put("/v1/kv/p/b", "").await;
 
+    let imported = client.put("/v1/kv/p/?import", r#"[{"key":"a"}]"#).await;
     let exported = client.get("/v1/kv/p/?export").await;
-    let nothing = client.get("/v1/kv/none/?export").await;
 
-    let expected = "[\n\t{\n\t\t\"key\": \"p/a\\\"\",\n\t\t\"flags\": 7,\n\t\t\"value\": \"MQ==\"\n\t},\n\t{\n\t\t\"key\": \
-                    \"p/b\",\n\t\t\"flags\": 0,\n\t\t\"value\": \"\"\n\t}\n]\n";
-    assert_eq!(exported.text(), expected);
-    assert_eq!((nothing.status, nothing.text()), (200, "[]\n"));
+    for response in [imported, exported] {
+        assert!(response.status == 400 && response.text().contains("has been removed"));
+    }
+    assert_eq!(client.get("/v1/kv/?keys").await.status, 404);
 }

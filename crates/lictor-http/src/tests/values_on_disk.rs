@@ -190,7 +190,6 @@ fn buffered_reads() -> Vec<(&'static str, &'static str, String)> {
         "/v1/kv/few/?recurse&match=**c",
         "/v1/kv/few/?recurse&changed",
         "/v1/kv/few/?recurse&changed&index=2",
-        "/v1/kv/few/?export",
         "/v1/kv-watch?key=few/a&prefix=few/c",
         "/v1/kv-watch?prefix=few/&changed&index=2",
     ];
@@ -204,7 +203,6 @@ fn streamed_reads() -> Vec<(&'static str, &'static str, String)> {
     vec![
         ("GET", "/v1/kv/many/?recurse", String::new()),
         ("GET", "/v1/kv/many/?recurse&changed&index=2", String::new()),
-        ("GET", "/v1/kv/many/?export", String::new()),
         ("GET", "/v1/kv-watch?prefix=many/", String::new()),
         ("PUT", "/v1/txn", txn("get-tree", "many/")),
     ]
@@ -251,7 +249,11 @@ async fn responses_do_not_depend_on_where_the_values_are() {
 async fn only_single_keys_fill_the_cache() {
     let mut fixture = Fixture::on_disk().await;
 
-    for target in ["/v1/kv/few/a", "/v1/kv/few/a?recurse", "/v1/kv/few/a?export"] {
+    for target in [
+        "/v1/kv/few/a",
+        "/v1/kv/few/a?recurse",
+        "/v1/kv/few/a?recurse&limit=1",
+    ] {
         fixture.client.get(target).await;
     }
 
@@ -267,10 +269,7 @@ async fn unreadable_value_gives_500_with_the_cause() {
     for (method, target, body) in [buffered_reads(), streamed_reads()].concat() {
         for headers in [&[][..], &GZIP, &EVENTS] {
             let response = fixture.client.request_with(method, target, headers, &body).await;
-            // An export cannot be an event stream.
-            if !(target.contains("export") && headers == EVENTS) {
-                assert_eq!((response.status, response.text()), (500, READ_ERROR), "{target}");
-            }
+            assert_eq!((response.status, response.text()), (500, READ_ERROR), "{target}");
         }
     }
     let demo = fixture.client.get("/key?key=few/a").await;

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::pin::Pin;
 
 use lictor_client::KvEntry;
+use lictor_kv_diff::{Comparison, is_url_safe};
 use tokio::task::JoinSet;
 
 use super::Mirror;
 use crate::StepError;
-use crate::key_diff::{Difference, KeyDiff, record_lock};
-use crate::remote_store::{KeyListing, RemoteStore, is_url_safe};
+use crate::remote_store::{KeyListing, RemoteStore, record_lock};
 use crate::write_tracker::WriteScope;
 
 /// Number of source keys below which every sync compares all keys. Listing both clusters takes only two
@@ -82,8 +82,8 @@ impl Mirror {
             self.source.stream_entries(prefix).await?,
             self.target.stream_entries(prefix).await?,
         );
-        let mut differences = KeyDiff::new(source, target).await?;
-        if differences.is_source_exhausted() {
+        let mut differences = Comparison::new(source, target).await?;
+        if !differences.has_wanted() {
             if self.is_source_empty().await? {
                 return Ok(0);
             }
@@ -96,25 +96,22 @@ impl Mirror {
             }
         }
         while let Some(difference) = differences.next().await? {
-            match difference {
-                Difference::Missing(entry) | Difference::Changed(entry) => {
-                    self.writer.set(&self.target, &entry).await?;
-                    self.metrics.written.increment();
-                }
-                Difference::Extra(name) => {
-                    self.writer.delete(&self.target, &name).await?;
-                    self.metrics.deleted.increment();
-                }
+            if let Some(entry) = difference.wanted() {
+                self.writer.set(&self.target, entry).await?;
+                self.metrics.written.increment();
+            } else {
+                self.writer.delete(&self.target, difference.key()).await?;
+                self.metrics.deleted.increment();
             }
             if (self.metrics.written.get() + self.metrics.deleted.get())
                 .is_multiple_of(PROGRESS_INTERVAL_KEYS)
             {
-                self.show_progress(&format!("{} keys compared", differences.keys));
+                self.show_progress(&format!("{} keys compared", differences.wanted.count));
             }
         }
         self.locks.retain(|name, _| !name.starts_with(prefix));
-        self.locks.append(&mut differences.locks);
-        Ok(differences.keys)
+        self.locks.append(&mut differences.wanted.locks);
+        Ok(differences.wanted.count)
     }
 
     /// Checks whether the source has no keys at all. An empty source may have lost its data, so the mirror

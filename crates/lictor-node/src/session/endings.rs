@@ -18,8 +18,8 @@ use lictor_telemetry::LogLimiter;
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use super::last_holders::LastHolders;
 use crate::published_state::Replica;
+use crate::session::last_holders::LastHolders;
 use crate::transport::{Transport, rpc_kind};
 
 /// Maximum number of endings in each list, and their total encoded size. The oldest are dropped.

@@ -9,7 +9,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use lictor_client::{ApiRequest, KvEntry, os_error};
+use lictor_client::{ApiRequest, os_error};
+use lictor_kv_diff::{ENTRY_MAX_BYTES, EntryStream, StreamedEntry};
 use lictor_proto::{JsonArraySplitter, go_compat};
 use serde::ser::SerializeSeq as _;
 use serde::{Deserialize, Serialize, Serializer as _};
@@ -20,19 +21,28 @@ use crate::args::kv::{ExportArgs, ImportArgs};
 use crate::commands::incomplete_results::{AclHeaders, warn_about_acls};
 use crate::commands::query_failed;
 
-/// Maximum size of one entry in JSON. It is generous, because the limit on values is configurable.
-const ENTRY_MAX_BYTES: usize = 64 << 20;
 /// Data from a pipe stays in memory up to this size.
-const SPOOL_MEMORY_MAX_BYTES: usize = 16 << 20;
+pub(super) const SPOOL_MEMORY_MAX_BYTES: usize = 16 << 20;
 
 /// One entry of an export file. Deserialization also accepts the HTTP API's listing format: field names are
 /// case-insensitive, and a `null` field is treated as absent.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(try_from = "Map<String, Value>")]
-struct ExportedEntry {
-    key: String,
-    flags: u64,
+pub(super) struct ExportedEntry {
+    pub(super) key: String,
+    pub(super) flags: u64,
+    /// The value in Base64.
     value: Option<String>,
+}
+
+impl ExportedEntry {
+    /// Decodes the value. An error names `key`.
+    pub(super) fn decode_value(&self, key: &str) -> Result<Vec<u8>, CommandError> {
+        go_compat::decode_base64(self.value.as_deref().unwrap_or_default(), |text| {
+            STANDARD.decode(text)
+        })
+        .map_err(|error| CommandError(format!("Error base 64 decoding value for key {key}: {error}")))
+    }
 }
 
 impl TryFrom<Map<String, Value>> for ExportedEntry {
@@ -64,7 +74,8 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
     let stream = client
         .stream_keys(ApiRequest::get(&path).with("recurse", "").with("explain", ""))
         .await;
-    let mut stream = stream.map_err(query_failed)?;
+    let stream = stream.map_err(query_failed)?;
+    let acl_headers = AclHeaders::from(&stream);
     // From here on, each key redraws the spinner.
     spinner.disable_steady_tick();
     if ui.out_is_terminal {
@@ -72,35 +83,27 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
         spinner.finish_and_clear();
     }
     let (mut exported_count, mut expiring_count, mut first_expiring) = (0, 0, None);
-    let invalid = |error: &dyn Display| CommandError(format!("Error querying Consul agent: {error}"));
     let write_failed = |error| CommandError::error(format_args!("Failed to write the output: {error}"));
     let tabs = serde_json::ser::PrettyFormatter::with_indent(b"\t");
     let mut json = serde_json::Serializer::with_formatter(&mut ui.out, tabs);
     // An error leaves the array unclosed, so that a partial export cannot be imported.
     let mut array = json.serialize_seq(None).map_err(write_failed)?;
-    if stream.status.is_success() {
-        let mut objects = JsonArraySplitter::new(ENTRY_MAX_BYTES);
-        while let Some(chunk) = stream.next().await.map_err(query_failed)? {
-            let mut rest = &chunk[..];
-            while let Some(object) = objects.next(&mut rest).map_err(|error| invalid(&error))? {
-                let entry: KvEntry = serde_json::from_slice(&object).map_err(|error| invalid(&error))?;
-                if entry.ttl.is_some() {
-                    expiring_count += 1;
-                    first_expiring.get_or_insert_with(|| entry.key.clone());
-                }
-                let exported = ExportedEntry {
-                    value: Some(entry.base64()),
-                    key: entry.key,
-                    flags: entry.flags,
-                };
-                array.serialize_element(&exported).map_err(write_failed)?;
-                exported_count += 1;
-            }
-            if !spinner.is_finished() {
-                spinner.set_message(format!("exported {}", count(exported_count, "key")));
-            }
+    let mut entries = EntryStream::new(stream);
+    while let Some(StreamedEntry { entry, .. }) = entries.next().await.map_err(query_failed)? {
+        if entry.ttl.is_some() {
+            expiring_count += 1;
+            first_expiring.get_or_insert_with(|| entry.key.clone());
         }
-        objects.finish().map_err(|error| invalid(&error))?;
+        let exported = ExportedEntry {
+            value: Some(entry.base64()),
+            key: entry.key,
+            flags: entry.flags,
+        };
+        array.serialize_element(&exported).map_err(write_failed)?;
+        exported_count += 1;
+        if !spinner.is_hidden() && !spinner.is_finished() {
+            spinner.set_message(format!("exported {}", count(exported_count, "key")));
+        }
     }
     spinner.finish_and_clear();
     array.end().map_err(write_failed)?;
@@ -112,22 +115,17 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
             count(expiring_count, "key")
         ))?;
     }
-    let acl_headers = AclHeaders {
-        is_filtered: stream.is_filtered,
-        is_default_deny: stream.is_default_allow == Some(false),
-        is_outage: false,
-    };
     warn_about_acls(&client, acl_headers, ui).await
 }
 
 /// The data to import. It is read twice, so that nothing is imported from a malformed or truncated file.
-trait ImportData: Read + Seek {}
+pub(super) trait ImportData: Read + Seek {}
 
 impl<T: Read + Seek> ImportData for T {}
 
 /// Opens a data argument that is a literal, `@FILE`, or `-` for standard input. Data that cannot be read twice is
 /// copied, to an unlinked temporary file if it is large.
-fn open_data(argument: &str, ui: &mut Ui<'_>) -> Result<Box<dyn ImportData>, CommandError> {
+pub(super) fn open_data(argument: &str, ui: &mut Ui<'_>) -> Result<Box<dyn ImportData>, CommandError> {
     let spool = |source: &mut dyn Read| {
         let mut copy = tempfile::spooled_tempfile(SPOOL_MEMORY_MAX_BYTES);
         io::copy(source, &mut copy)?;
@@ -155,7 +153,7 @@ fn open_data(argument: &str, ui: &mut Ui<'_>) -> Result<Box<dyn ImportData>, Com
 }
 
 /// Reads the entries of an export file one at a time.
-struct EntryReader<'a> {
+pub(super) struct EntryReader<'a> {
     data: BufReader<&'a mut dyn ImportData>,
     objects: JsonArraySplitter,
     /// Number of entries read so far.
@@ -164,7 +162,7 @@ struct EntryReader<'a> {
 
 impl<'a> EntryReader<'a> {
     /// Starts at the beginning of `data`.
-    fn new(data: &'a mut dyn ImportData) -> io::Result<Self> {
+    pub(super) fn new(data: &'a mut dyn ImportData) -> io::Result<Self> {
         data.rewind()?;
         Ok(Self {
             data: BufReader::new(data),
@@ -173,7 +171,7 @@ impl<'a> EntryReader<'a> {
         })
     }
 
-    fn next(&mut self) -> Result<Option<ExportedEntry>, CommandError> {
+    pub(super) fn next(&mut self) -> Result<Option<ExportedEntry>, CommandError> {
         let invalid = |error: &dyn Display| CommandError(format!("Cannot unmarshal data: {error}"));
         loop {
             let mut rest = self.data.fill_buf()?;
@@ -221,8 +219,7 @@ pub(super) async fn import(args: ImportArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut entries = EntryReader::new(&mut *data)?;
     while let Some(entry) = entries.next()? {
         let key = join_prefix(&args.prefix, &entry.key);
-        let value = go_compat::decode_base64(&entry.value.unwrap_or_default(), |text| STANDARD.decode(text))
-            .map_err(|error| CommandError(format!("Error base 64 decoding value for key {key}: {error}")))?;
+        let value = entry.decode_value(&key)?;
         let failed =
             |reason: String| CommandError::error(format_args!("Failed writing data for key {key}: {reason}"));
         if key.starts_with('/') {

@@ -1,23 +1,27 @@
 //! Implements `kv rollback`, which restores keys to their state at an earlier index.
 //!
 //! The command works in two phases. It first compares the state at the target index with the state at the start
-//! of the command ([`comparison`]), and stores the resulting writes in a [`Plan`]. It then sends them with
-//! check-and-set ([`plan`]). A key that cannot be rolled back is therefore known before the first write, and the
+//! of the command ([`listing`]), and stores the resulting writes in a [`Plan`]. It then sends them with
+//! check-and-set. A key that cannot be rolled back is therefore known before the first write, and the
 //! writes no longer depend on the history, which they could push beyond its size limit.
 
-mod comparison;
-mod dry_run_output;
-mod plan;
+mod listing;
 
-use lictor_client::Client;
+use lictor_client::{Client, KvEntry};
 
-use self::comparison::{Comparison, Difference};
-use self::plan::Plan;
+use self::listing::Comparison;
+use super::plan::{Plan, Wording};
 use super::{
-    CommandError, CommandResult, Ui, count, missing_key, optional_argument, printable, strip_leading_slash,
+    CommandError, CommandResult, Ui, count, dry_run_output, missing_key, optional_argument, printable,
+    strip_leading_slash,
 };
 use crate::args::kv::RollbackArgs;
 use crate::commands::incomplete_results::is_anonymous;
+
+const WORDING: Wording = Wording {
+    noun: "rollback",
+    participle: "rolled back",
+};
 
 pub(super) async fn run(mut args: RollbackArgs, ui: &mut Ui<'_>) -> CommandResult {
     let key = strip_leading_slash(optional_argument(&args.key)?.unwrap_or_default());
@@ -30,11 +34,11 @@ pub(super) async fn run(mut args: RollbackArgs, ui: &mut Ui<'_>) -> CommandResul
     let client = ui.client(&args.client)?;
     let mut comparison = if is_recursive {
         warn_if_anonymous(&client, ui).await?;
-        Comparison::of_prefix(&client, key, args.to).await?
+        listing::compare_prefix(&client, key, args.to).await?
     } else {
-        Comparison::of_key(&client, key, args.to).await?
+        listing::compare_key(&client, key, args.to).await?
     };
-    if comparison.is_empty() {
+    if !is_recursive && !comparison.has_wanted() && !comparison.has_current() {
         ui.warn(format_args!(
             "Warning: The key {} exists neither now nor at index {}. To roll back a prefix, use -recurse.",
             printable(key),
@@ -45,8 +49,8 @@ pub(super) async fn run(mut args: RollbackArgs, ui: &mut Ui<'_>) -> CommandResul
             "Warning: This rolls back only the folder's own key. To include the keys under it, use -recurse.",
         )?;
     }
-    let mut plan = Plan::new(is_dry_run);
-    let is_complete = fill_plan(&mut plan, &mut comparison, &client, is_dry_run, ui).await?;
+    let mut plan = Plan::new(WORDING, is_dry_run);
+    let is_complete = fill_plan(&mut plan, &mut comparison, is_dry_run, ui).await?;
     if !is_complete && args.partial != Some(true) {
         return Err(CommandError::error(
             "Some keys cannot be rolled back, so nothing was written. Use -partial to roll back the other keys.",
@@ -60,17 +64,11 @@ pub(super) async fn run(mut args: RollbackArgs, ui: &mut Ui<'_>) -> CommandResul
             ", except for the skipped keys"
         },
     );
-    if plan.requests() == 0 {
+    if plan.is_empty() {
         return Ok(ui.line(format_args!("Nothing differs from index {to}{outcome}."))?);
     }
-    if plan.requests() > 1 {
-        ui.warn(format_args!(
-            "Warning: The rollback is not atomic, because it needs {} transactions. Other clients can see \
-             its intermediate states.",
-            plan.requests()
-        ))?;
-    }
-    let (restored, deleted) = (count(plan.restores(), "key"), count(plan.deletes(), "key"));
+    plan.warn_unless_atomic(ui)?;
+    let (restored, deleted) = (count(plan.writes, "key"), count(plan.deletes, "key"));
     if is_dry_run {
         return Ok(ui.line(format_args!(
             "Dry run: the rollback would restore {restored} and delete {deleted}. Nothing was written."
@@ -87,7 +85,6 @@ pub(super) async fn run(mut args: RollbackArgs, ui: &mut Ui<'_>) -> CommandResul
 async fn fill_plan(
     plan: &mut Plan,
     comparison: &mut Comparison,
-    client: &Client,
     is_dry_run: bool,
     ui: &mut Ui<'_>,
 ) -> Result<bool, CommandError> {
@@ -96,10 +93,10 @@ async fn fill_plan(
         is_complete = false;
         ui.warn(format_args!("Cannot roll back {}: {reason}", printable(subject)))
     };
-    while let Some(difference) = comparison.next(client).await? {
+    while let Some(difference) = comparison.next().await? {
         // A delete would end the lock, and a write would change the value that the holder relies on. A lock that
         // is acquired later changes the key's `ModifyIndex`, so the check-and-set detects it.
-        if let Some(session) = difference.lock_holder() {
+        if let Some(session) = difference.current().and_then(|entry| entry.session.as_ref()) {
             skip(
                 ui,
                 difference.key(),
@@ -110,7 +107,7 @@ async fn fill_plan(
         if is_dry_run {
             dry_run_output::print(&difference, &mut ui.out)?;
         }
-        if let Difference::Deleted(target) | Difference::Modified { target, .. } = &difference
+        if let Some(target) = difference.wanted()
             && target.session.is_some()
         {
             ui.warn(format_args!(
@@ -118,19 +115,23 @@ async fn fill_plan(
                 printable(&target.key)
             ))?;
         }
-        if difference.drops_ttl() {
+        let expires = |entry: &KvEntry| entry.ttl.is_some() || entry.had_ttl;
+        if difference
+            .wanted()
+            .is_some_and(|target| expires(target) || difference.current().is_some_and(expires))
+        {
             ui.warn(format_args!(
                 "Warning: {} has or had a TTL, and the rollback makes it permanent. To set a TTL again, use \
                  `lictor kv put -ttl`.",
                 printable(difference.key())
             ))?;
         }
-        plan.push(difference)?;
+        plan.push(&difference)?;
     }
-    for name in comparison.unaddressable_keys() {
+    for name in listing::unaddressable_keys(comparison) {
         skip(ui, name, "the key's name is not valid UTF-8, or contains U+FFFD")?;
     }
-    if comparison.has_hidden_keys() {
+    if comparison.wanted.is_filtered || comparison.current.is_filtered {
         skip(
             ui,
             "the keys that ACLs hide",

@@ -1,12 +1,12 @@
-//! Prints the changes that `kv rollback -dry-run` would make, as a line diff for each key.
+//! Prints the changes that `kv rollback` or `kv sync` would make, as a line diff for each key.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
 
+use lictor_kv_diff::Difference;
 use similar::algorithms::{Capture, Compact, Replace, myers};
 use similar::group_diff_ops;
 
-use super::comparison::Difference;
 use crate::commands::CommandResult;
 use crate::commands::kv::{count, printable};
 
@@ -15,14 +15,20 @@ const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 /// Number of unchanged lines before and after each change.
 const CONTEXT_LINES: usize = 2;
 
-/// Prints the action and the key, followed by the lines that the rollback removes (`-`) and adds (`+`).
-pub(super) fn print(difference: &Difference, out: &mut impl Write) -> CommandResult {
-    let (action, current, target) = match difference {
-        Difference::Deleted(target) => ("create", None, Some(target)),
-        Difference::Created(current) => ("delete", Some(current), None),
-        Difference::Modified { target, current } => ("update", Some(current), Some(target)),
+/// Prints the action and the key.
+pub(super) fn print_action(difference: &Difference, out: &mut impl Write) -> CommandResult {
+    let action = match difference {
+        Difference::Missing(_) => "create",
+        Difference::Extra(_) => "delete",
+        Difference::Changed { .. } => "update",
     };
-    writeln!(out, "{action} {}", printable(difference.key()))?;
+    Ok(writeln!(out, "{action} {}", printable(difference.key()))?)
+}
+
+/// Prints the action and the key, followed by the lines that it removes (`-`) and adds (`+`).
+pub(super) fn print(difference: &Difference, out: &mut impl Write) -> CommandResult {
+    print_action(difference, out)?;
+    let (current, target) = (difference.current(), difference.wanted());
     let [old_flags, new_flags] = [current, target].map(|entry| entry.map_or(0, |entry| entry.flags));
     if target.is_some() && old_flags != new_flags {
         writeln!(out, "  flags: {old_flags} -> {new_flags}")?;

@@ -1,4 +1,4 @@
-//! Stores the writes of a rollback, groups them into transactions and sends them with check-and-set.
+//! Stores the writes of a rollback or a sync, groups them into transactions and sends them with check-and-set.
 
 use std::fmt::Display;
 use std::io::{self, BufRead as _, BufReader, Seek as _, Write as _};
@@ -6,12 +6,12 @@ use std::io::{self, BufRead as _, BufReader, Seek as _, Write as _};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
-use lictor_client::{ApiRequest, Client, ClientError};
+use lictor_client::{ApiRequest, Client, ClientError, KvEntry, TxnFailure};
+use lictor_kv_diff::{Difference, TxnBatch, is_url_safe};
 use lictor_proto::limits::{TXN_BODY_MAX_BYTES, TXN_OPS_MAX};
 use serde::{Deserialize, Serialize};
 use tempfile::SpooledTempFile;
 
-use super::comparison::Difference;
 use crate::commands::kv::{count, printable, progress_bar};
 use crate::commands::{CommandError, CommandResult, Ui};
 
@@ -44,113 +44,107 @@ enum Verb {
     DeleteCas,
 }
 
-impl From<Difference> for Operation {
-    fn from(difference: Difference) -> Self {
-        let (verb, index, entry) = match difference {
-            Difference::Deleted(target) => (Verb::Cas, 0, target),
-            Difference::Modified { target, current } => (Verb::Cas, current.modify_index, target),
-            Difference::Created(current) => (Verb::DeleteCas, current.modify_index, current),
-        };
-        let value = if verb == Verb::Cas {
-            entry.base64()
-        } else {
-            String::new()
-        };
+impl From<&Difference> for Operation {
+    fn from(difference: &Difference) -> Self {
+        let wanted = difference.wanted();
         let kv = KvOperation {
-            verb,
-            key: entry.key,
-            value,
-            flags: entry.flags,
-            index,
+            verb: wanted.map_or(Verb::DeleteCas, |_| Verb::Cas),
+            key: difference.key().to_owned(),
+            value: wanted.map(KvEntry::base64).unwrap_or_default(),
+            flags: wanted.map_or(0, |entry| entry.flags),
+            index: difference.current().map_or(0, |entry| entry.modify_index),
         };
         Self { kv }
     }
 }
 
-/// The writes of a rollback, grouped within the default limits of a transaction.
+/// The words with which messages refer to a command.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Wording {
+    /// Such as "rollback".
+    pub(super) noun: &'static str,
+    /// Such as "rolled back".
+    pub(super) participle: &'static str,
+}
+
+/// Writes that are grouped within the default limits of a transaction.
 #[derive(Debug)]
 pub(super) struct Plan {
-    /// One line for each request, with its operations separated by commas. A dry run only counts, and has no file.
+    wording: Wording,
+    /// One line for each full request. A dry run only counts, and has no file.
     file: Option<SpooledTempFile>,
-    requests: usize,
-    /// The number of operations in the last request, and the size of its body.
-    last_operations: usize,
-    last_bytes: usize,
-    restores: usize,
-    deletes: usize,
+    full_requests: usize,
+    last_request: TxnBatch,
+    pub(super) writes: usize,
+    pub(super) deletes: usize,
 }
 
 impl Plan {
-    pub(super) fn new(is_dry_run: bool) -> Self {
+    pub(super) fn new(wording: Wording, is_dry_run: bool) -> Self {
         Self {
+            wording,
             file: (!is_dry_run).then(|| SpooledTempFile::new(MEMORY_MAX_BYTES)),
-            requests: 0,
-            last_operations: 0,
-            last_bytes: 0,
-            restores: 0,
+            full_requests: 0,
+            last_request: TxnBatch::new(TXN_OPS_MAX, TXN_BODY_MAX_BYTES),
+            writes: 0,
             deletes: 0,
         }
     }
 
-    /// Returns the number of requests, each of which is atomic.
-    pub(super) fn requests(&self) -> usize {
-        self.requests
+    pub(super) fn is_empty(&self) -> bool {
+        self.writes + self.deletes == 0
     }
 
-    pub(super) fn restores(&self) -> usize {
-        self.restores
-    }
-
-    pub(super) fn deletes(&self) -> usize {
-        self.deletes
-    }
-
-    /// Adds the write that undoes `difference`.
-    pub(super) fn push(&mut self, difference: Difference) -> CommandResult {
+    /// Adds the write that removes `difference`.
+    pub(super) fn push(&mut self, difference: &Difference) -> CommandResult {
         let operation = Operation::from(difference);
         match operation.kv.verb {
-            Verb::Cas => self.restores += 1,
+            Verb::Cas => self.writes += 1,
             Verb::DeleteCas => self.deletes += 1,
         }
-        let json = serde_json::to_vec(&operation).map_err(file_failed)?;
-        // Each operation is followed by a comma or by the closing bracket.
-        let bytes = json.len() + 1;
-        let fits = self.last_operations < TXN_OPS_MAX && self.last_bytes + bytes <= TXN_BODY_MAX_BYTES;
-        let separator = match self.requests {
-            0 => "",
-            _ if fits => ",",
-            _ => "\n",
-        };
-        if separator != "," {
-            self.requests += 1;
-            (self.last_operations, self.last_bytes) = (0, "[".len());
+        let full = self.last_request.push(&operation).map_err(file_failed)?;
+        self.full_requests += usize::from(full.is_some());
+        self.store(full)
+    }
+
+    fn store(&mut self, request: Option<Vec<u8>>) -> CommandResult {
+        match (&mut self.file, request) {
+            (Some(file), Some(mut line)) => {
+                line.push(b'\n');
+                file.write_all(&line).map_err(file_failed)
+            }
+            _ => Ok(()),
         }
-        self.last_operations += 1;
-        self.last_bytes += bytes;
-        match &mut self.file {
-            Some(file) => file
-                .write_all(&[separator.as_bytes(), &json].concat())
-                .map_err(file_failed),
-            None => Ok(()),
+    }
+
+    pub(super) fn warn_unless_atomic(&self, ui: &mut Ui<'_>) -> CommandResult {
+        if self.full_requests > 0 {
+            ui.warn(format_args!(
+                "Warning: The {} is not atomic, because it needs {} transactions. Other clients can see its intermediate states.",
+                self.wording.noun,
+                self.full_requests + 1
+            ))?;
         }
+        Ok(())
     }
 
     /// Sends the requests in the order of their keys, and stops at the first one that fails.
-    pub(super) async fn apply(self, client: &Client, ui: &mut Ui<'_>) -> CommandResult {
+    pub(super) async fn apply(mut self, client: &Client, ui: &mut Ui<'_>) -> CommandResult {
+        let last = self.last_request.take();
+        self.store(last)?;
         let Some(mut file) = self.file else { return Ok(()) };
         file.rewind().map_err(file_failed)?;
         let mut progress = Progress {
+            wording: self.wording,
             written: 0,
-            total: self.restores + self.deletes,
+            total: self.writes + self.deletes,
             last_key: String::new(),
-            may_be_atomic: self.requests == 1,
+            may_be_atomic: self.full_requests == 0,
         };
         let bar = progress_bar(ui, Some(progress.total), "keys");
         for line in BufReader::new(file).lines() {
             let operations = line
-                .and_then(|line| {
-                    serde_json::from_str::<Vec<_>>(&format!("[{line}]")).map_err(io::Error::from)
-                })
+                .and_then(|line| serde_json::from_str::<Vec<_>>(&line).map_err(io::Error::from))
                 .map_err(|error| {
                     progress.stopped(format_args!("failed to read its temporary file: {error}"))
                 })?;
@@ -164,13 +158,14 @@ impl Plan {
 
 fn file_failed(error: impl Display) -> CommandError {
     CommandError::error(format_args!(
-        "Failed to store the rollback's writes in a temporary file: {error}. Nothing was written. Set TMPDIR to a \
+        "Failed to store the writes in a temporary file: {error}. Nothing was written. Set TMPDIR to a \
          directory with enough free space."
     ))
 }
 
 /// The writes that have committed.
 struct Progress {
+    wording: Wording,
     written: usize,
     total: usize,
     last_key: String,
@@ -180,15 +175,16 @@ struct Progress {
 
 impl Progress {
     fn stopped(&self, reason: impl Display) -> CommandError {
+        let Wording { noun, participle } = self.wording;
         let state = match self.written {
-            0 => "No key was rolled back before that.".to_owned(),
+            0 => format!("No key was {participle} before that."),
             written => format!(
-                "Before that, it rolled back {written} of {}, up to and including {}.",
+                "Before that, it {participle} {written} of {}, up to and including {}.",
                 count(self.total, "key"),
                 printable(&self.last_key)
             ),
         };
-        CommandError::error(format_args!("The rollback stopped: {reason}\n{state}"))
+        CommandError::error(format_args!("The {noun} stopped: {reason}\n{state}"))
     }
 }
 
@@ -210,10 +206,11 @@ async fn send_all(
             Err(Failure::Request(error)) if is_too_large(&error) && batch.len() > 1 => {
                 batch_len = batch.len() / 2;
                 if std::mem::take(&mut progress.may_be_atomic) {
-                    ui.warn(
-                        "Warning: The rollback is not atomic, because it exceeds the server's limits for one \
+                    ui.warn(format_args!(
+                        "Warning: The {} is not atomic, because it exceeds the server's limits for one \
                          transaction. Other clients can see its intermediate states.",
-                    )?;
+                        progress.wording.noun
+                    ))?;
                 }
             }
             Err(failure) => return Err(progress.stopped(failure)),
@@ -235,14 +232,7 @@ enum Failure {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct TxnErrors {
-    errors: Vec<TxnError>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct TxnError {
-    op_index: usize,
-    what: String,
+    errors: Vec<TxnFailure>,
 }
 
 /// Sends one atomic request. A single value that is too large for a transaction, which encodes it in Base64, is
@@ -250,7 +240,8 @@ struct TxnError {
 async fn send(batch: &[Operation], client: &Client) -> Result<(), Failure> {
     let body = serde_json::to_vec(batch).map_err(invalid)?;
     let single_write = match batch {
-        [Operation { kv }] if kv.verb == Verb::Cas => Some(kv),
+        // In a URL, a key such as `app/../other` would address another key.
+        [Operation { kv }] if kv.verb == Verb::Cas && is_url_safe(&kv.key) => Some(kv),
         _ => None,
     };
     if let Some(write) = single_write.filter(|_| body.len() > TXN_BODY_MAX_BYTES) {
@@ -261,10 +252,10 @@ async fn send(batch: &[Operation], client: &Client) -> Result<(), Failure> {
         (Err(error), Some(write)) if is_too_large(&error) => put(write, client).await,
         (Err(ClientError::Status { status, body }), _) if status == StatusCode::CONFLICT => {
             let TxnErrors { errors } = serde_json::from_str(&body).map_err(invalid)?;
-            let describe = |error: TxnError| match batch.get(error.op_index) {
-                Some(Operation { kv }) if error.what.ends_with("index is stale") => conflict(kv),
-                Some(Operation { kv }) => format!("  {}: {}", printable(&kv.key), error.what),
-                None => format!("  {}", error.what),
+            let describe = |error: TxnFailure| match batch.get(error.position) {
+                Some(Operation { kv }) if error.reason.ends_with("index is stale") => conflict(kv),
+                Some(Operation { kv }) => format!("  {}: {}", printable(&kv.key), error.reason),
+                None => format!("  {}", error.reason),
             };
             Err(Failure::Rejected(errors.into_iter().map(describe).collect()))
         }
@@ -295,7 +286,7 @@ fn conflict(operation: &KvOperation) -> String {
         "modified, locked or deleted"
     };
     format!(
-        "  {}: conflict: the key was {change} after the rollback started",
+        "  {}: conflict: the key was {change} after it was read",
         printable(&operation.key)
     )
 }
@@ -306,44 +297,4 @@ fn is_too_large(error: &ClientError) -> bool {
 
 fn invalid(error: impl Display) -> Failure {
     Failure::Request(ClientError::InvalidResponse(error.to_string()))
-}
-
-#[cfg(test)]
-mod tests {
-    use lictor_client::KvEntry;
-
-    use super::*;
-
-    /// Returns the number of operations and the body size of each request for keys that are longer by these lengths.
-    fn requests(extra_lens: &[usize]) -> Vec<(usize, usize)> {
-        let mut plan = Plan::new(false);
-        for len in extra_lens {
-            let entry = KvEntry {
-                key: format!("a\nb{}", "A".repeat(*len)),
-                ..KvEntry::default()
-            };
-            plan.push(Difference::Deleted(entry))
-                .expect("the plan should fit in memory");
-        }
-        let mut file = plan.file.expect("a plan that is no dry run should have a file");
-        file.rewind().expect("failed to rewind the plan");
-        let lines = BufReader::new(file).lines().map_while(Result::ok);
-        let requests: Vec<_> = lines
-            .map(|line| (line.matches("KV").count(), line.len() + 2))
-            .collect();
-        assert_eq!(requests.len(), plan.requests);
-        requests
-    }
-
-    #[test]
-    fn a_request_is_filled_exactly_to_the_limits_of_a_transaction() {
-        let counts = |lens: &[usize]| -> Vec<_> { requests(lens).iter().map(|request| request.0).collect() };
-        let free_bytes = TXN_BODY_MAX_BYTES - requests(&[0, 0])[0].1;
-
-        assert_eq!(counts(&[0; TXN_OPS_MAX]), [TXN_OPS_MAX]);
-        assert_eq!(counts(&[0; TXN_OPS_MAX + 1]), [TXN_OPS_MAX, 1]);
-        assert_eq!(requests(&[0, free_bytes]), [(2, TXN_BODY_MAX_BYTES)]);
-        assert_eq!(counts(&[0, free_bytes + 1]), [1, 1]);
-        assert_eq!(counts(&[0, TXN_BODY_MAX_BYTES, 0, 0]), [1, 1, 2]);
-    }
 }
