@@ -10,14 +10,19 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use lictor_client::{Client, EndpointOptions, Guard, Lock, LockOptions, SessionOptions};
 use lictor_tests::Rng;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::epoch::Epoch;
 use crate::history::{AGENTS, History, MS, SECOND, SERVERS, SESSION_TTL, Time};
 
 /// The endpoints of each client, and whether it is paused at times. A client with one endpoint cannot fail over.
-pub(crate) const CLIENTS: [(Range<usize>, bool); 4] =
-    [(SERVERS, false), (AGENTS, false), (0..1, false), (SERVERS, true)];
+pub(crate) const CLIENTS: [(Range<usize>, bool); 5] = [
+    (SERVERS, false),
+    (AGENTS, false),
+    (0..1, false),
+    (1..2, false),
+    (SERVERS, true),
+];
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One acquisition of the lock.
@@ -90,20 +95,23 @@ async fn contend(epoch: &Epoch, addresses: String, pauses: bool, mut rng: Rng) -
             .try_acquire(Duration::from_micros(rng.below(3 * SECOND)))
             .await
         {
-            let holder = work(
-                epoch,
-                &guard,
-                requested,
-                rng.below(if pauses { SECOND } else { 5 * SECOND }),
-            )
-            .await?;
+            let duration = Duration::from_micros(rng.below(if pauses { SECOND } else { 4 * SECOND }));
+            // The work ends only while the cluster is reachable. A client that is cut off thus depends on its guard to stop.
+            let finished = async {
+                sleep(duration).await;
+                while client.get("guard-probe").await.is_err() && !epoch.stop_clients.load(Ordering::Relaxed)
+                {
+                    sleep(WRITE_INTERVAL).await;
+                }
+            };
+            let holder = work(epoch, &guard, requested, finished).await?;
             if pauses && guard.is_held() {
                 write_after_pause(epoch, holder);
             }
             let _ = guard.release().await;
         }
         sleep(Duration::from_micros(rng.below(if pauses {
-            10 * SECOND
+            3 * SECOND
         } else {
             500 * MS
         })))
@@ -112,8 +120,8 @@ async fn contend(epoch: &Epoch, addresses: String, pauses: bool, mut rng: Rng) -
     Ok(())
 }
 
-/// Writes to the resource for `duration`, or until the lock is lost. Returns the position of this holder in the history.
-async fn work(epoch: &Epoch, guard: &Guard, requested: Time, duration: Time) -> Result<usize> {
+/// Writes to the resource until `finished` completes or the lock is lost. Returns the position of this holder in the history.
+async fn work(epoch: &Epoch, guard: &Guard, requested: Time, finished: impl Future) -> Result<usize> {
     let (token, acquired) = (
         guard.fencing_token().context("a guard has no token")?,
         epoch.now(),
@@ -128,15 +136,17 @@ async fn work(epoch: &Epoch, guard: &Guard, requested: Time, duration: Time) -> 
         });
         history.guards.len() - 1
     };
+    let mut finished = std::pin::pin!(finished);
     // The time is read before the guard, so that a stall of this thread does not extend the period.
     while let now = epoch.now()
-        && now < acquired + duration
         && guard.is_held()
     {
         epoch.history().guards[holder].held.end = now;
         epoch.history().write_fenced(holder);
-        if timeout(WRITE_INTERVAL, guard.lost()).await.is_ok() {
-            break;
+        tokio::select! {
+            _ = guard.lost() => break,
+            _ = &mut finished => break,
+            () = sleep(WRITE_INTERVAL) => {}
         }
     }
     epoch.count(if guard.is_held() {
