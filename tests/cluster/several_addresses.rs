@@ -154,6 +154,39 @@ fn another_cluster_is_refused_at_the_start_and_at_a_failover() -> Result<()> {
 }
 
 #[test]
+fn new_client_does_not_trust_a_lone_server_while_the_others_are_silent() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let wiped = Server::start()?;
+        let addresses = [
+            wiped.http_addr(),
+            cluster.server(1).http_addr(),
+            cluster.server(2).http_addr(),
+        ];
+        for number in [1, 2] {
+            cluster.server(number).pause()?;
+        }
+
+        let (_, errors) = cli(&addresses)?.failure(&["lock", "job", "true"])?;
+
+        ensure!(errors.contains("is in a cluster of one server"), "{errors}");
+        Ok(())
+    })
+}
+
+#[test]
+fn address_without_a_scheme_is_refused_beside_an_https_address() -> Result<()> {
+    let cli = Cli {
+        path: lictor_tests::binary()?,
+        address: "https://127.0.0.1:1,127.0.0.1:2".to_owned(),
+    };
+
+    let (_, errors) = cli.failure(&["kv", "get", "a"])?;
+
+    ensure!(errors.contains(r#""127.0.0.1:2" needs a scheme"#), "{errors}");
+    Ok(())
+}
+
+#[test]
 fn address_that_has_come_back_as_another_cluster_is_not_used() -> Result<()> {
     with_cluster(1, |cluster| {
         let agent = cluster.start_client_agent("agent")?;

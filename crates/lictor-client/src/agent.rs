@@ -43,7 +43,7 @@ pub(crate) struct Agent {
     endpoint: Arc<Endpoint>,
     tls: Option<Arc<ClientConfig>>,
     /// With several addresses, the cluster to which each new connection must lead.
-    cluster: Option<Arc<KnownCluster>>,
+    pub(crate) cluster: Option<Arc<KnownCluster>>,
     /// The most recently used connection is the last.
     idle: Mutex<Vec<Connection>>,
 }
@@ -237,13 +237,19 @@ impl Agent {
             .map_err(|error| error.to_string())?;
         let exchange = async {
             let (head, body) = connection.send_request(request).await?.into_parts();
-            let response = ApiResponse::new(head.status, head.headers, body.collect().await?.to_bytes());
-            if response.status.is_success() {
-                connection.ready().await?;
-            }
-            Ok(response)
+            Ok(ApiResponse::new(
+                head.status,
+                head.headers,
+                body.collect().await?.to_bytes(),
+            ))
         };
         let response = exchange.await.map_err(|error| http_error(&error))?;
+        if response.status.is_success() && connection.ready().await.is_err() {
+            return Err(
+                "the connection was closed after one request, but a list of addresses needs keep-alive"
+                    .to_owned(),
+            );
+        }
         let id = response.header("X-Lictor-Cluster").map(str::to_owned);
         let voters: Result<Vec<String>, _> = response.require_found().and_then(|response| response.json());
         match voters.map_err(|error| error.to_string())? {

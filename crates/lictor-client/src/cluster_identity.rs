@@ -12,8 +12,8 @@ pub(crate) struct ClusterIdentity {
 
 /// The cluster of the first agent that has responded.
 ///
-/// It is never replaced. A server that was wiped and has bootstrapped alone looks the same as the successor of the cluster, while
-/// the other servers may only be slow.
+/// It is never replaced once a request has been sent. A server that was wiped and has bootstrapped alone looks the same as the
+/// successor of the cluster, while the other servers may only be slow.
 #[derive(Debug, Default)]
 pub(crate) struct KnownCluster(Mutex<Option<ClusterIdentity>>);
 
@@ -33,6 +33,17 @@ impl KnownCluster {
         }
         *known = Some(reported);
         true
+    }
+
+    pub(crate) fn has_one_voter(&self) -> bool {
+        self.0
+            .lock()
+            .as_ref()
+            .is_some_and(|known| known.voters.len() == 1)
+    }
+
+    pub(crate) fn forget(&self) {
+        *self.0.lock() = None;
     }
 }
 

@@ -207,6 +207,16 @@ fn parse_list(text: &str, requires_tls: bool) -> Result<Vec<(Address, String)>, 
             "the list has {count} addresses, but at most {ADDRESSES_MAX} are allowed"
         )));
     }
+    // In `https://a,b`, the scheme seems to apply to both, but `b` would get the ACL token unencrypted.
+    let has_https = items.iter().any(|item| item.starts_with("https://"));
+    if let Some(item) = items
+        .iter()
+        .find(|item| has_https && !requires_tls && !item.contains("://"))
+    {
+        return Err(ClientError::Setup(format!(
+            "the address {item:?} needs a scheme, because another one in the list has https://"
+        )));
+    }
     let parse = |item: &str| match item.strip_prefix("http://").filter(|_| requires_tls) {
         Some(rest) => Address::parse(&format!("https://{rest}"), true),
         None => Address::parse(item, requires_tls),
@@ -367,7 +377,7 @@ mod tests {
             resolve(&EndpointOptions::default(), &[("CONSUL_HTTP_ADDR", text)]).map(|it| it.addresses.len())
         };
 
-        assert_eq!(count("a:1, https://b:2/base,unix:///c"), Ok(3));
+        assert_eq!(count("http://a:1, https://b:2/base,unix:///c"), Ok(3));
         assert_eq!(count("unix:///c,a:1"), Ok(2));
         assert_eq!(count("unix:///run/a,b.sock"), Ok(1));
     }

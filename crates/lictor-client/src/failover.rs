@@ -25,7 +25,7 @@ use crate::{ApiRequest, ClientError};
 const PROBE_AFTER: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a survey waits for the other addresses once one has responded.
+/// How long a survey waits for the other addresses once the cluster is beyond doubt.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The agents of a client, of which there is at least one.
@@ -64,7 +64,8 @@ impl Agents {
         self.has_responded.load(Ordering::Relaxed)
     }
 
-    /// Runs `send` at the chosen agent. If that fails and `request` allows it, runs it again, at most once for each address.
+    /// Runs `send` at the chosen agent. If that fails and `request` allows it, repeats it, with as many attempts as there are
+    /// addresses. It stays at an agent that still reports a leader.
     pub(crate) async fn run<'a, T, F: Future<Output = Result<T, ClientError>>>(
         self: &'a Arc<Self>,
         request: &ApiRequest,
@@ -115,6 +116,7 @@ impl Agents {
         if self.is_chosen.load(Ordering::Acquire) {
             return Ok(());
         }
+        self.current().cluster.iter().for_each(|cluster| cluster.forget());
         let reports = self.survey(false).await;
         let mut errors = reports
             .iter()
@@ -123,16 +125,30 @@ impl Agents {
         if let Some(error) = errors.find(|error| matches!(error, ClientError::OtherCluster(_))) {
             return Err(error.clone());
         }
-        if self.choose(&reports) {
+        let is_minority = self.has_one_voter() && 2 * responses(&reports) < self.all.len();
+        if !is_minority && self.choose(&reports) {
             self.is_chosen.store(true, Ordering::Release);
             return Ok(());
         }
         let reasons = reports.iter().zip(&self.all).map(|(report, agent)| match report {
             Some(Err(error @ ClientError::Transport { .. })) => error.to_string(),
             Some(Err(error)) => format!("{}: {error}", agent.address),
-            _ => format!("{} did not respond", agent.address),
+            Some(Ok(_)) => format!(
+                "{} is in a cluster of one server, which may have lost its data",
+                agent.address
+            ),
+            None => format!("{} did not respond", agent.address),
         });
         Err(ClientError::NoAgent(reasons.collect()))
+    }
+
+    /// A server that has lost its data may bootstrap alone, and grant locks that the real cluster has granted already. The client
+    /// therefore waits longer for the other addresses, and refuses such a cluster if most of them have not responded.
+    fn has_one_voter(&self) -> bool {
+        self.current()
+            .cluster
+            .iter()
+            .any(|cluster| cluster.has_one_voter())
     }
 
     /// Waits until a request must leave the agent at `position`. A write that cannot be repeated stays for as long as that agent
@@ -183,10 +199,16 @@ impl Agents {
         let mut asking: FuturesUnordered<_> = (0..self.all.len()).map(ask).collect();
         let (mut reports, mut deadline) = (vec![None; self.all.len()], Instant::now() + SURVEY_TIMEOUT);
         while let Ok(Some((position, report))) = timeout_at(deadline, asking.next()).await {
-            match reports[position].insert(report) {
-                Ok(true) if is_urgent => break,
-                Ok(_) => deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT),
-                Err(_) => {}
+            if matches!(reports[position].insert(report), Ok(true)) && is_urgent {
+                break;
+            }
+            let responses_min = if self.has_one_voter() && !is_urgent {
+                self.all.len() / 2 + 1
+            } else {
+                1
+            };
+            if responses(&reports) >= responses_min {
+                deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
             }
         }
         reports
@@ -206,6 +228,10 @@ impl Agents {
         others.for_each(|(_, agent)| agent.disconnect());
         true
     }
+}
+
+fn responses(reports: &Reports) -> usize {
+    reports.iter().flatten().flatten().count()
 }
 
 /// Prefers an agent with a leader, then the `current` one, and then the first.
