@@ -13,8 +13,11 @@ UPDATE = "UPDATE report SET token = :token, author = :author WHERE token <= :tok
 
 def lead(lock):
     while lock.is_held():
-        if database.execute(UPDATE, {"token": lock.token, "author": os.getpid()}).rowcount == 0:
-            return f"the database refused token {lock.token}"
+        try:
+            if database.execute(UPDATE, {"token": lock.token, "author": os.getpid()}).rowcount == 0:
+                return f"the database refused token {lock.token}"
+        except sqlite3.OperationalError as error:
+            return f"failed to write the report: {error}"
         time.sleep(0.25)
     return "lost the lock"
 
