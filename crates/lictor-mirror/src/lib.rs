@@ -33,3 +33,4 @@ pub use console::{Console, Shutdown};
 pub use error::{MirrorError, StepError};
 pub use mirror::run;
 pub use options::{MirrorDataKind, MirrorOptions, Mode, Outcome};
+pub use remote_store::STATE_PREFIX;

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::StepError;
 
 /// Prefix of the keys in which mirrors store their state. These keys are never copied.
-pub(crate) const STATE_PREFIX: &str = "lictor-mirror/";
+pub const STATE_PREFIX: &str = "lictor-mirror/";
 /// Timeout for the start of a response, and for each entry of a streamed response.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 

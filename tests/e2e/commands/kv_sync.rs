@@ -148,6 +148,13 @@ fn export_is_restored_with_its_flags_and_cannot_reach_beyond_the_prefix() -> Res
         ),
         (r#"[{"key": "app/z"}, {"key": "app/z"}]"#, "occurs twice"),
         (r#"[{"key": "app/z", "value": "?"}]"#, "base 64"),
+        (r#"[{"key": "app/a", "vaule": "eA=="}]"#, "unknown field"),
+        (r#"[{"key": "app/a\ufffd"}]"#, "contains U+FFFD"),
+        (
+            &json!([{"key": "app/0"}, {"key": "app/z", "value": STANDARD.encode(vec![0; 600_000])}])
+                .to_string(),
+            "413",
+        ),
         (
             &json!([{"key": "app/../other", "value": large}]).to_string(),
             "The sync stopped",
@@ -271,7 +278,7 @@ fn doubtful_prefixes_and_sources_are_refused() -> Result<()> {
     for prefix in ["", "//", "app//", "app/x/..", "."] {
         refused(&source, prefix, "Invalid prefix")?;
     }
-    let only_git = directory([(".git/config", "")])?;
+    let only_git = directory([(".git/config", ""), ("a/.gitkeep", "")])?;
     refused(&only_git, "app/", "the source has no keys")?;
     let link = source.path().join("link");
     for target in [
@@ -286,7 +293,13 @@ fn doubtful_prefixes_and_sources_are_refused() -> Result<()> {
     }
 
     symlink("a", &link)?;
-    assert_eq!(sync_with(&cli, &[], &source, "/")?.0, 0);
+    put(&server, &["lictor-mirror/"])?;
+    assert_eq!(sync_with(&cli, &["-stale"], &source, "/")?.0, 1);
+    assert_eq!(sync_with(&cli, &["-prune"], &source, "/")?.0, 0);
+    assert_eq!(
+        server.get("/v1/kv/?keys")?.json()?,
+        json!(["a", "lictor-mirror/", "link"])
+    );
     assert_eq!(value(&server, "link")?.as_deref(), Some("1"));
     Ok(())
 }

@@ -33,6 +33,9 @@ pub(super) struct ExportedEntry {
     pub(super) flags: u64,
     /// The value in Base64.
     value: Option<String>,
+    /// A field that neither an export nor the API's list has.
+    #[serde(skip)]
+    pub(super) unknown_field: Option<String>,
 }
 
 impl ExportedEntry {
@@ -53,13 +56,15 @@ impl TryFrom<Map<String, Value>> for ExportedEntry {
             key: String::new(),
             flags: 0,
             value: None,
+            unknown_field: None,
         };
         for (name, value) in map.into_iter().filter(|(_, value)| !value.is_null()) {
             match &*name.to_ascii_lowercase() {
                 "key" => exported.key = serde_json::from_value(value)?,
                 "flags" => exported.flags = serde_json::from_value(value)?,
                 "value" => exported.value = serde_json::from_value(value)?,
-                _ => {}
+                "createindex" | "modifyindex" | "lockindex" | "session" => {}
+                _ => exported.unknown_field = Some(name),
             }
         }
         Ok(exported)
@@ -98,6 +103,7 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
             value: Some(entry.base64()),
             key: entry.key,
             flags: entry.flags,
+            unknown_field: None,
         };
         array.serialize_element(&exported).map_err(write_failed)?;
         exported_count += 1;

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 use lictor_client::{ApiRequest, Client, ClientError, KvEntry, TxnFailure};
 use lictor_kv_diff::{Difference, TxnBatch, is_url_safe};
-use lictor_proto::limits::{TXN_BODY_MAX_BYTES, TXN_OPS_MAX};
+use lictor_proto::limits::{KV_VALUE_MAX_BYTES, TXN_BODY_MAX_BYTES, TXN_OPS_MAX};
 use serde::{Deserialize, Serialize};
 use tempfile::SpooledTempFile;
 
@@ -75,6 +75,8 @@ pub(super) struct Plan {
     file: Option<SpooledTempFile>,
     full_requests: usize,
     last_request: TxnBatch,
+    /// The entry with the largest value, if that exceeds the default limit of servers.
+    oversized: Option<KvEntry>,
     pub(super) writes: usize,
     pub(super) deletes: usize,
 }
@@ -86,6 +88,7 @@ impl Plan {
             file: (!is_dry_run).then(|| SpooledTempFile::new(MEMORY_MAX_BYTES)),
             full_requests: 0,
             last_request: TxnBatch::new(TXN_OPS_MAX, TXN_BODY_MAX_BYTES),
+            oversized: None,
             writes: 0,
             deletes: 0,
         }
@@ -102,6 +105,16 @@ impl Plan {
             Verb::Cas => self.writes += 1,
             Verb::DeleteCas => self.deletes += 1,
         }
+        let largest_bytes = self
+            .oversized
+            .as_ref()
+            .map_or(KV_VALUE_MAX_BYTES, |entry| entry.value.len());
+        if let Some(entry) = difference
+            .wanted()
+            .filter(|entry| entry.value.len() > largest_bytes)
+        {
+            self.oversized = Some(entry.clone());
+        }
         let full = self.last_request.push(&operation).map_err(file_failed)?;
         self.full_requests += usize::from(full.is_some());
         self.store(full)
@@ -117,7 +130,15 @@ impl Plan {
         }
     }
 
-    pub(super) fn warn_unless_atomic(&self, ui: &mut Ui<'_>) -> CommandResult {
+    /// Warns if the plan exceeds the default limits of a value or a transaction.
+    pub(super) fn warn_about_limits(&self, ui: &mut Ui<'_>) -> CommandResult {
+        if let Some(KvEntry { key, value, .. }) = &self.oversized {
+            ui.warn(format_args!(
+                "Warning: {} has {} bytes, which servers refuse unless limits.kv_max_value_size is raised.",
+                printable(key),
+                value.len()
+            ))?;
+        }
         if self.full_requests > 0 {
             ui.warn(format_args!(
                 "Warning: The {} is not atomic, because it needs {} transactions. Other clients can see its intermediate states.",
@@ -141,6 +162,12 @@ impl Plan {
             last_key: String::new(),
             may_be_atomic: self.full_requests == 0,
         };
+        // If the server refused this value halfway, no later run could finish either. No key has this index, so this
+        // request writes nothing.
+        if let Some(entry) = self.oversized.filter(|entry| is_url_safe(&entry.key)) {
+            let probe = client.check_and_set(&entry.key, u64::MAX, entry.value).await;
+            probe.map_err(|error| progress.stopped(format_args!("{}: {error}", printable(&entry.key))))?;
+        }
         let bar = progress_bar(ui, Some(progress.total), "keys");
         for line in BufReader::new(file).lines() {
             let operations = line
@@ -223,7 +250,7 @@ async fn send_all(
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     /// The server rejected these operations, each described by one line.
-    #[error("the server rejected a transaction, and applied none of its writes.\n{}", .0.join("\n"))]
+    #[error("the server rejected a request, and applied none of its writes.\n{}", .0.join("\n"))]
     Rejected(Vec<String>),
     #[error("{0}{note}", note = if .0.is_retryable() { "\nThe failed request may have been applied." } else { "" })]
     Request(ClientError),

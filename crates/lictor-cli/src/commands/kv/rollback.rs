@@ -67,7 +67,7 @@ pub(super) async fn run(mut args: RollbackArgs, ui: &mut Ui<'_>) -> CommandResul
     if plan.is_empty() {
         return Ok(ui.line(format_args!("Nothing differs from index {to}{outcome}."))?);
     }
-    plan.warn_unless_atomic(ui)?;
+    plan.warn_about_limits(ui)?;
     let (restored, deleted) = (count(plan.writes, "key"), count(plan.deletes, "key"));
     if is_dry_run {
         return Ok(ui.line(format_args!(

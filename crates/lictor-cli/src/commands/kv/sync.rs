@@ -1,7 +1,7 @@
 //! Implements `kv sync`, which makes the keys under a prefix equal to a directory or an export file.
 //!
 //! The command reads the whole [`source`], compares it with one consistent list of the prefix, and then sends the writes with
-//! check-and-set. Every reason to refuse is therefore known before the first write.
+//! check-and-set. A bad source or a protected key is therefore known before the first write.
 
 mod source;
 
@@ -22,7 +22,7 @@ const WORDING: Wording = Wording {
     participle: "synced",
 };
 
-pub(super) async fn run(mut args: SyncArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
+pub(super) async fn run(args: SyncArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let (is_dry_run, prunes) = (args.dry_run.unwrap_or(false), args.prune.unwrap_or(false));
     let prefix = parse_prefix(&args.prefix)?;
     let source = Source::read(&args.source, &prefix, ui)?;
@@ -31,8 +31,11 @@ pub(super) async fn run(mut args: SyncArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
             "Refusing to prune, because the source has no keys. To delete them all, use `lictor kv delete -recurse`.",
         ));
     }
-    // A stale list could show no difference where there is one.
-    args.client.stale = None;
+    if args.client.stale == Some(true) {
+        return Err(CommandError::error(
+            "Cannot sync with -stale, because a stale list could hide a difference.",
+        ));
+    }
     let client = ui.client(&args.client)?;
     let current = CurrentKeys::list(&client, &prefix, prunes, ui).await?;
     let mut plan = Plan::new(WORDING, is_dry_run);
@@ -44,7 +47,7 @@ pub(super) async fn run(mut args: SyncArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
         ui.line(format_args!("Nothing to write: {prefix} is up to date."))?;
         return Ok(0);
     }
-    plan.warn_unless_atomic(ui)?;
+    plan.warn_about_limits(ui)?;
     let (written, deleted) = (count(plan.writes, "key"), count(plan.deletes, "key"));
     if is_dry_run {
         ui.line(format_args!(
@@ -138,6 +141,9 @@ fn protection(entry: &KvEntry) -> Option<String> {
     match (&entry.session, &entry.ttl) {
         (Some(session), _) => Some(format!("it is locked by session {session}")),
         (_, Some(ttl)) => Some(format!("it has a TTL of {ttl}")),
+        _ if entry.key.starts_with(lictor_mirror::STATE_PREFIX) => {
+            Some("it holds the state of a mirror".to_owned())
+        }
         _ => entry
             .is_semaphore()
             .then(|| "it belongs to a semaphore".to_owned()),
@@ -167,7 +173,7 @@ impl CurrentKeys {
         };
         if must_be_complete && is_anonymous(client).await {
             return Err(refuse(
-                "the server does not tell a client without a valid token whether ACLs hide keys",
+                "the ACL token is missing or unknown, so keys may be hidden",
             ));
         }
         let request = ApiRequest::get(&format!("kv/{prefix}")).with("recurse", "");

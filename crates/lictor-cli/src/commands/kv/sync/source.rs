@@ -54,8 +54,14 @@ impl Source {
         Ok(source)
     }
 
+    /// Returns whether there is no key, apart from the files with which Git keeps or describes an empty directory.
     pub(super) fn is_empty(&self) -> bool {
-        self.keys.is_empty()
+        let is_of_git = |key: &String| {
+            key.rsplit('/')
+                .next()
+                .is_some_and(|name| name.starts_with(".git"))
+        };
+        self.keys.keys().all(|key| self.is_directory && is_of_git(key))
     }
 
     /// Removes from a difference what a directory cannot express: flags, and the empty keys that stand for folders in the web UI.
@@ -93,6 +99,15 @@ impl Source {
                 return Err(invalid(format!(
                     "is not under the prefix {prefix}. An export has whole keys"
                 )));
+            }
+            // A misspelt `value` would empty the key.
+            if let Some(name) = &entry.unknown_field {
+                return Err(invalid(format!("has the unknown field {name:?}")));
+            }
+            if entry.key.contains(char::REPLACEMENT_CHARACTER) {
+                return Err(invalid(
+                    "contains U+FFFD, which stands for bytes that are not UTF-8".to_owned(),
+                ));
             }
             let value = entry.decode_value(&key)?;
             if self.keys.contains_key(&entry.key) {
@@ -183,7 +198,9 @@ fn read_file(path: &Path, real_root: &Path) -> io::Result<Vec<u8>> {
         .strip_prefix(real_root)
         .is_ok_and(|inside| inside.iter().all(|name| name != ".git"))
     {
-        return Err(io::Error::other("it is a link that leaves the source"));
+        return Err(io::Error::other(
+            "it is a link that leads out of the source, or into .git",
+        ));
     }
     if !real_path.is_file() {
         return Err(io::Error::other("it is neither a regular file nor a link to one"));
