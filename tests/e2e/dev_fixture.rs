@@ -152,7 +152,7 @@ fn file_of_a_killed_server_is_removed_even_if_the_start_fails() -> Result<()> {
         return skip("Consul has no ports file");
     }
     let (dir, taken) = (tempfile::tempdir()?, std::net::TcpListener::bind("127.0.0.1:0")?);
-    fs::write(dir.path().join("ports.json"), r#"{"http":1}"#)?;
+    fs::write(dir.path().join("ports.json"), r#"{"server":1}"#)?;
 
     let mut agent = Agent::start_in(
         dir,
@@ -182,6 +182,21 @@ fn ports_file_is_refused_without_dev_mode_and_never_replaces_a_link() -> Result<
         agent.await_output("stderr", error)?;
     }
     assert!(linked.ports_file().is_symlink());
+    Ok(())
+}
+
+#[test]
+fn file_with_other_contents_is_kept() -> Result<()> {
+    if is_consul()? {
+        return skip("Consul has no ports file");
+    }
+    let (dir, config) = (tempfile::tempdir()?, r#"{"server": true}"#);
+    fs::write(dir.path().join("ports.json"), config)?;
+
+    let mut agent = Agent::start_in(dir, &["-dev"])?;
+
+    assert_eq!(agent.await_exit()?.code(), Some(1));
+    assert_eq!(fs::read_to_string(agent.ports_file())?, config);
     Ok(())
 }
 

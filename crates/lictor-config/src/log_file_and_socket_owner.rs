@@ -11,6 +11,11 @@ pub(crate) fn status_files(merged: &MergedConfig, dev: bool) -> Result<StatusFil
     if ports.is_some() && !dev {
         return invalid("ports_file: requires -dev, because other agents need ports that outlast a restart");
     }
+    if ports.is_some() && merged.flag("server") == Some(false) {
+        return invalid(
+            "ports_file: requires a server, because a client agent cannot accept writes when it starts",
+        );
+    }
     Ok(StatusFiles { pid, ports })
 }
 

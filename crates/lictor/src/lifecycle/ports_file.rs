@@ -1,5 +1,6 @@
 //! Chooses free ports for a development server, and reports them in a file, for use as a test fixture.
 
+use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -13,6 +14,7 @@ use tokio::net::TcpSocket;
 
 /// The keys below `ports` that have a default port.
 const PORT_KEYS: [&str; 5] = ["dns", "http", "serf_lan", "serf_wan", "server"];
+const FILE_MAX_BYTES: u64 = 256;
 /// Limits the search for a port that is free for both TCP and UDP.
 const ATTEMPTS_MAX: usize = 100;
 
@@ -87,6 +89,9 @@ fn remove_stale(path: &Path) -> anyhow::Result<()> {
     match fs::symlink_metadata(path) {
         // Replacing a path such as /dev/stdout would break the host.
         Ok(metadata) if !metadata.is_file() => bail!("it exists and is not a regular file"),
+        Ok(metadata) if metadata.len() > 0 && !is_ports_file(path, &metadata) => {
+            bail!("it exists and has other contents")
+        }
         Ok(_) => Ok(fs::remove_file(path)?),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             fs::metadata(directory_of(path))?;
@@ -94,6 +99,14 @@ fn remove_stale(path: &Path) -> anyhow::Result<()> {
         }
         Err(error) => Err(error.into()),
     }
+}
+
+fn is_ports_file(path: &Path, metadata: &fs::Metadata) -> bool {
+    let json = (metadata.len() <= FILE_MAX_BYTES)
+        .then(|| fs::read(path).ok())
+        .flatten();
+    let ports = json.and_then(|json| serde_json::from_slice::<BTreeMap<String, u16>>(&json).ok());
+    ports.is_some_and(|ports| ports.contains_key("server"))
 }
 
 fn reserve_port() -> anyhow::Result<TcpSocket> {
