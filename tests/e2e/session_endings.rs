@@ -446,3 +446,43 @@ fn restore_is_recorded_as_the_end_of_the_holders_that_it_removes() -> Result<()>
     assert_eq!(last_holder(&server, "k")?["SessionEnding"]["Reason"], "restored");
     Ok(())
 }
+
+#[test]
+fn deleted_semaphore_and_further_deleted_keys_are_recorded() -> Result<()> {
+    let server = Server::start()?;
+    let id = hold(&server, &json!({}), &["a/other"])?;
+    let slot = format!("/v1/kv/a/{id}?acquire={id}&flags=16210313421097356768");
+    assert!(server.put(&slot, "")?.is_true());
+
+    server.delete("/v1/kv/a/?recurse")?;
+    server.put(&format!("/v1/session/destroy/{id}"), "")?;
+
+    assert_eq!(last_holder(&server, &format!("a/{id}"))?["Reason"], "key-deleted");
+    let ending = ending(&server, &id)?;
+    assert_eq!(
+        (&ending["Reason"], &ending["LocksOmitted"]),
+        (&json!("key-deleted"), &json!(true))
+    );
+    Ok(())
+}
+
+#[test]
+fn expiry_during_a_stall_names_the_stall() -> Result<()> {
+    let server = Server::start_with(ServerOptions {
+        hcl: r#"session_ttl_min = "1s""#.to_owned(),
+        ..ServerOptions::default()
+    })?;
+    let id = server.create_session(r#"{"TTL": "3s"}"#)?;
+
+    server.pause()?;
+    // The duration of the fault: the session's lifetime, and enough to count as a stall.
+    std::thread::sleep(Duration::from_secs(9));
+    server.signal(rustix::process::Signal::CONT)?;
+
+    let ending = wait_until("the session to expire", TIMEOUT, || Ok(ending(&server, &id).ok()))?;
+    assert!(
+        ending.to_string().contains("the leader was stalled for at least"),
+        "{ending}"
+    );
+    Ok(())
+}

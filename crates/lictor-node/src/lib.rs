@@ -95,7 +95,7 @@ pub use published_state::rebuild_request::RebuildReason;
 pub use published_state::{RPC_HOLD_TIMEOUT, Status, hold_timeout, with_hold_timeout};
 pub use read::{Consistency, ReadError, ReadMeta};
 pub use session::RenewalAuthorizer;
-pub use session::endings::{describe_ending, ending_reason};
+pub use session::endings::{describe_ending, ending_locks, ending_reason};
 pub use session::remaining_ttl::TTL_QUERY_MAX;
 pub use sim_node::{SimMember, SimNode};
 pub use snapshot::backup_log_stream::{LogTail, LogUnavailable};

@@ -187,6 +187,9 @@ impl SessionTimers {
             } else {
                 0
             },
+            stall_ms: (self.stall).stalled_ms_since(MonoTime(
+                session.deadline.0.saturating_sub(session.ttl.lifetime_ms()),
+            )),
         })
     }
 

@@ -21,6 +21,8 @@ pub(crate) struct StallDetector {
     /// those stalls.
     grace_periods: u32,
     longest_ms: u64,
+    /// The end of the last stall, and the least time that it lasted.
+    last_stall: (MonoTime, u64),
 }
 
 impl StallDetector {
@@ -30,6 +32,7 @@ impl StallDetector {
             grace_until: now,
             grace_periods: 0,
             longest_ms: 0,
+            last_stall: (now, 0),
         }
     }
 
@@ -44,11 +47,18 @@ impl StallDetector {
         {
             self.grace_until = now.plus_ms(GRACE_MS);
             self.grace_periods += 1;
+            self.last_stall = (now, late_ms);
             self.longest_ms = self.longest_ms.max(late_ms);
         } else if now >= self.grace_until {
             (self.grace_periods, self.longest_ms) = (0, 0);
         }
         self.last_poll = now;
+    }
+
+    /// Returns the least duration of the last stall if that ended after `start`, and otherwise 0.
+    pub(crate) fn stalled_ms_since(&self, start: MonoTime) -> u64 {
+        let (ended_at, lasted_ms) = self.last_stall;
+        if ended_at > start { lasted_ms } else { 0 }
     }
 
     /// Returns the time until which expiries are suspended after a stall.

@@ -92,14 +92,7 @@ impl State {
             return None;
         }
         let session = self.sessions.get(&id.0);
-        let reason = match (session, reason) {
-            (None, _) => LockEndReason::SessionEnded,
-            // A contender leaves a semaphore by deleting the key that is named after its session.
-            (_, LockEndReason::KeyDeleted) if key.ends_with(id.to_string().as_bytes()) => {
-                LockEndReason::Released
-            }
-            (_, reason) => reason,
-        };
+        let reason = session.map_or(LockEndReason::SessionEnded, |_| reason);
         // A truncated node name could not be checked against ACL rules.
         let session = session.filter(|row| row.node.len() <= TEXT_MAX_BYTES);
         Some(LockEnding {

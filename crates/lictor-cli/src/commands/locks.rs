@@ -143,9 +143,14 @@ pub(crate) async fn run(args: &LocksArgs, ui: &mut Ui<'_>) -> CommandResult {
         OutputFormat::Pretty if locks.is_empty() => ui.warn("No locks found.")?,
         OutputFormat::Pretty => print_locks(&locks, ui)?,
     }
+    let is_explained = |holder: &Value| {
+        locks
+            .iter()
+            .any(|lock| lock.ending.is_some() && holder["Key"] == *lock.key)
+    };
     for holder in last_holders
         .iter()
-        .filter(|_| matches!(args.format, OutputFormat::Pretty))
+        .filter(|holder| matches!(args.format, OutputFormat::Pretty) && !is_explained(holder))
     {
         let is_current = |lock: &LockStatus| lock.holder.is_some() && holder["Key"] == *lock.key;
         let separator = if locks.is_empty() { "" } else { "\n" };

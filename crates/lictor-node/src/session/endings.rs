@@ -58,8 +58,8 @@ enum Severity {
 impl Severity {
     fn of(ending: &SessionEnding) -> Self {
         match ending.reason() {
+            _ if ending.deleted_lock.is_some() => Self::DestroyedHolder,
             _ if ending.locks.is_empty() && !ending.has_more_locks => Self::Routine,
-            _ if ending.was_key_deleted => Self::DestroyedHolder,
             SessionEndReason::Destroyed => Self::DestroyedHolder,
             _ => Self::LostLocks,
         }
@@ -114,7 +114,9 @@ impl SessionEndings {
             endings.extend(list.endings.values().cloned());
         }
         // A server that has missed the deletion of a key lists the same ending with another severity.
-        endings.sort_by(|a, b| (b.index, &a.id, b.was_key_deleted).cmp(&(a.index, &b.id, a.was_key_deleted)));
+        endings.sort_by(|a, b| {
+            (b.index, &a.id, b.deleted_lock.is_some()).cmp(&(a.index, &b.id, a.deleted_lock.is_some()))
+        });
         endings.dedup_by(|a, b| (a.index, &a.id) == (b.index, &b.id));
         endings
     }
@@ -174,8 +176,7 @@ impl SessionEndings {
             SessionEndReason::Destroyed | SessionEndReason::Expired
                 if Severity::of(ending) == Severity::Routine =>
             {
-                ending.was_key_deleted = deleted_key.is_some();
-                ending.locks.extend(deleted_key);
+                ending.deleted_lock = deleted_key;
             }
             _ => {}
         }
@@ -189,10 +190,9 @@ impl SessionEndings {
         let Some(suppressed) = self.logs[Severity::of(ending) as usize].try_acquire(Instant::now()) else {
             return;
         };
-        let keys = ending.locks.iter().map(|key| key.escape_ascii().to_string());
-        let locks: Vec<_> = keys
-            .chain(ending.has_more_locks.then(|| "...".to_owned()))
-            .collect();
+        let (keys, has_more) = ending_locks(ending);
+        let keys = keys.iter().map(|key| key.escape_ascii().to_string());
+        let locks: Vec<_> = keys.chain(has_more.then(|| "...".to_owned())).collect();
         let destroyer = ending.destroyer.as_ref();
         let accessor = destroyer.and_then(|destroyer| SessionId::from_slice(&destroyer.accessor));
         macro_rules! log {
@@ -289,10 +289,18 @@ pub(crate) async fn run_ending_merges(endings: Weak<SessionEndings>) {
     }
 }
 
+/// Returns the keys that a session held, or had lost to their deletion, and whether there were more.
+pub fn ending_locks(ending: &SessionEnding) -> (&[Bytes], bool) {
+    match &ending.deleted_lock {
+        Some(deleted) => (std::slice::from_ref(&deleted.key), deleted.has_others),
+        None => (&ending.locks, ending.has_more_locks),
+    }
+}
+
 /// Returns the name of an ending's reason in the API and the log, such as `check-critical`.
 pub fn ending_reason(ending: &SessionEnding) -> &'static str {
     match ending.reason() {
-        _ if ending.was_key_deleted => "key-deleted",
+        _ if ending.deleted_lock.is_some() => "key-deleted",
         SessionEndReason::Destroyed => "destroyed",
         SessionEndReason::Expired => "expired",
         SessionEndReason::CheckCritical => "check-critical",
@@ -309,10 +317,10 @@ pub fn ending_reason(ending: &SessionEnding) -> &'static str {
 pub fn describe_ending(ending: &SessionEnding) -> String {
     let (check, node) = (&ending.check_id, &ending.node);
     match ending.reason() {
-        SessionEndReason::Destroyed if ending.was_key_deleted => {
+        SessionEndReason::Destroyed if ending.deleted_lock.is_some() => {
             "the key of its lock was deleted, after which a client destroyed the session".to_owned()
         }
-        SessionEndReason::Expired if ending.was_key_deleted => {
+        SessionEndReason::Expired if ending.deleted_lock.is_some() => {
             format!(
                 "the key of its lock was deleted, after which the TTL of {} expired",
                 ending.ttl
@@ -342,22 +350,24 @@ fn describe_expiry(ending: &SessionEnding) -> String {
         go_compat::format_duration(tenths.saturating_mul(100_000_000))
     };
     let age = format(silence.ms);
-    match silence.since() {
-        SilenceStart::Renewal => format!("{expired}; the last renewal arrived {age} earlier"),
-        SilenceStart::Creation => {
-            format!("{expired}; the session was created {age} earlier and never renewed")
+    // A correct client gives up its session if it cannot renew it for one TTL, so an outage comes first.
+    let outage = match silence.since() {
+        _ if silence.stall_ms > 0 => {
+            format!("the leader was stalled for at least {}", format(silence.stall_ms))
         }
-        // A correct client gives up its session if it cannot renew it for one TTL.
-        SilenceStart::Takeover => {
-            let outage = match silence.outage_ms {
-                0 => "the cluster lost its leader or was restored".to_owned(),
-                ms => format!("the cluster had no leader for at least {}", format(ms)),
-            };
+        SilenceStart::Renewal => return format!("{expired}; the last renewal arrived {age} earlier"),
+        SilenceStart::Creation => {
+            return format!("{expired}; the session was created {age} earlier and never renewed");
+        }
+        SilenceStart::Takeover if silence.outage_ms > 0 => {
             format!(
-                "{outage}, which may have made the client give up; {expired} {age} later, without another renewal"
+                "the cluster had no leader for at least {}",
+                format(silence.outage_ms)
             )
         }
-    }
+        SilenceStart::Takeover => "the cluster lost its leader or was restored".to_owned(),
+    };
+    format!("{outage}, and {expired} without a renewal after that")
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lictor_proto::v1::{LockEndReason, LockEnding};
+use lictor_proto::v1::{DeletedLock, LockEndReason, LockEnding};
 
 /// Maximum number of keys that were released, of other keys, and of sessions with a deleted key.
 const RECORDS_MAX: usize = 1024;
@@ -17,18 +17,22 @@ pub(super) struct LastHolders {
     by_age: [BTreeSet<(u64, Bytes)>; 2],
     /// The sessions whose last lock ended with the deletion of its key, and that key. Unlike in `by_key`, the next holder does
     /// not replace this: it may come and go before the former holder notices its loss.
-    deleted_keys: BTreeMap<Bytes, Bytes>,
+    deleted_keys: BTreeMap<Bytes, DeletedLock>,
 }
 
 impl LastHolders {
     /// Records an ending that this server has just applied.
     pub(super) fn record(&mut self, ending: LockEnding) {
         if ending.reason() == LockEndReason::KeyDeleted {
+            let deleted = DeletedLock {
+                key: ending.key.clone(),
+                has_others: (self.deleted_keys.remove(&ending.session))
+                    .is_some_and(|earlier| earlier.has_others || earlier.key != ending.key),
+            };
             if self.deleted_keys.len() == RECORDS_MAX {
                 self.deleted_keys.pop_first();
             }
-            self.deleted_keys
-                .insert(ending.session.clone(), ending.key.clone());
+            self.deleted_keys.insert(ending.session.clone(), deleted);
         } else {
             self.deleted_keys.remove(&ending.session);
         }
@@ -65,7 +69,7 @@ impl LastHolders {
     }
 
     /// Forgets a session that has ended. Returns the key of its last lock, if that ended with the key's deletion.
-    pub(super) fn end_session(&mut self, id: &[u8]) -> Option<Bytes> {
+    pub(super) fn end_session(&mut self, id: &[u8]) -> Option<DeletedLock> {
         self.deleted_keys.remove(id)
     }
 }

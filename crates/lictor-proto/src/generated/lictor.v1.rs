@@ -520,6 +520,9 @@ pub struct SessionSilence {
     /// With SILENCE_START_TAKEOVER: the least time for which the cluster had no leader before. 0 if it was short or is unknown.
     #[prost(uint64, tag = "3")]
     pub outage_ms: u64,
+    /// The least time for which the leader was stalled during the silence, or 0.
+    #[prost(uint64, tag = "4")]
+    pub stall_ms: u64,
 }
 /// The sender of an API request.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -574,9 +577,17 @@ pub struct SessionEnding {
     pub lock_delay_ms: u64,
     #[prost(enumeration = "SessionBehavior", tag = "16")]
     pub behavior: i32,
-    /// True if the session held no lock any more, because the key of its last one, which is in `locks`, had been deleted.
-    #[prost(bool, tag = "17")]
-    pub was_key_deleted: bool,
+    /// Set if the session held no lock any more, because the key of its last one had been deleted.
+    #[prost(message, optional, tag = "17")]
+    pub deleted_lock: ::core::option::Option<DeletedLock>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeletedLock {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// True if other keys that the session held had been deleted too.
+    #[prost(bool, tag = "2")]
+    pub has_others: bool,
 }
 /// Records how a session stopped holding a KV lock. It is not part of the replicated state.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

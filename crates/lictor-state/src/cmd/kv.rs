@@ -11,6 +11,9 @@ use crate::composite_key::{Key, TombstoneKind, reap_key};
 use crate::row::{IndexedKey, KvFields, KvRow};
 use crate::{Dirty, Effect, LargeValue, Table, TableRow, Value};
 
+/// The flags with which Consul's clients mark the keys of a semaphore.
+const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
+
 impl Apply<'_> {
     /// Writes a key (Consul's `set` and `cas` operations). The lock holder is preserved and `LockIndex` is
     /// reset to 0.
@@ -105,7 +108,13 @@ impl Apply<'_> {
         let row = row.clone();
         self.note_change(key, Some(&row));
         self.clear_ttl(key);
-        self.update_lock_holder(key, row.session(), None, LockEndReason::KeyDeleted);
+        // A contender leaves a semaphore by deleting its key.
+        let reason = if row.fields().flags == SEMAPHORE_FLAGS {
+            LockEndReason::Released
+        } else {
+            LockEndReason::KeyDeleted
+        };
+        self.update_lock_holder(key, row.session(), None, reason);
         self.state.kv.rows.remove(key);
         self.record_delete(Table::Kv, key.clone());
         self.add_tombstone(key);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use lictor_node::{Topic, describe_ending, ending_reason};
+use lictor_node::{Topic, describe_ending, ending_locks, ending_reason};
 use lictor_proto::SessionId;
 use lictor_proto::v1::{Requester, SessionBehavior, SessionEnding};
 use lictor_state::{State, WatchScope};
@@ -51,10 +51,8 @@ pub(in crate::routes) fn ending_json(
     state: &State,
     reader: &RequestAuthorizer,
 ) -> Value {
-    let readable = ending
-        .locks
-        .iter()
-        .filter(|key| reader.can_see(Resource::Key(key)));
+    let (keys, has_more) = ending_locks(ending);
+    let readable = keys.iter().filter(|key| reader.can_see(Resource::Key(key)));
     let locks: Vec<_> = readable.map(|key| String::from_utf8_lossy(key)).collect();
     let mut entry = json!({
         "ID": SessionId::from_slice(&ending.id).unwrap_or_default().to_string(),
@@ -71,7 +69,7 @@ pub(in crate::routes) fn ending_json(
         "Reason": ending_reason(ending),
         "Detail": describe_ending(ending),
         "Locks": locks,
-        "LocksOmitted": ending.has_more_locks || locks.len() < ending.locks.len(),
+        "LocksOmitted": has_more || locks.len() < keys.len(),
     });
     if !ending.check_id.is_empty() {
         entry["CheckID"] = json!(ending.check_id);
