@@ -35,6 +35,9 @@ pub(super) fn keys(user: &mut User) -> Result<()> {
     user.run("kv delete app/color", "Success! Deleted key: app/color")?;
     user.run_with_progress("kv import @backup.json", "/1 keys", "Imported: app/color")?;
     ensure!(value(&server, "app/color")? == "blue");
+    server.put("/v1/kv/app/color", "red")?;
+    user.run_with_progress("kv sync backup.json app/", "/1 keys", "wrote 1 key")?;
+    ensure!(value(&server, "app/color")? == "blue");
     let import = user.start("kv import -prefix=copy -")?;
     import
         .enter(&fs::read_to_string(user.path("backup.json"))?)?

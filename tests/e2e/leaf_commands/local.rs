@@ -55,7 +55,7 @@ fn write_and_interrupt(server: Running, port: u16, route: &str, body: &str) -> R
         let mut client = Client::new(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
         Ok((client.request(method, target, &[], body.as_bytes())?.status == 200).then_some(()))
     })?;
-    let (code, _, log) = server.interrupt()?.wait()?;
+    let (code, log, _) = server.interrupt()?.wait()?;
     ensure!(
         code == Some(0) && log.contains("shutting down gracefully"),
         "{code:?}: {log}"

@@ -312,5 +312,5 @@ async fn removed_import_and_export_are_refused() {
     for response in [imported, exported] {
         assert!(response.status == 400 && response.text().contains("has been removed"));
     }
-    assert_eq!(client.get("/v1/kv/?keys").await.status, 404);
+    assert_eq!(client.get("/v1/kv/p/?recurse").await.status, 404);
 }
