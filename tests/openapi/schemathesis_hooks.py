@@ -36,6 +36,8 @@ EXPECTED_400 = [
     r'\{"errorCode":(202|206|207|208),',
     r".* such as key=app/x|Invalid access \"list\"",
     r".* ID in URL and payload do not match",
+    # `Nodeless` restricts three other fields.
+    r"A nodeless session (must have a TTL|cannot have a Node|cannot have checks)",
     # A duration is out of range, or a glob or a time is malformed.
     r"Invalid (ttl|match|wait time|max_stale)|.*time: invalid duration|.*parsing time ",
     r"Invalid retention rule: MaxAge must be between ",
