@@ -120,6 +120,10 @@ fn write(server: &Server, value: &str) -> Result<u64> {
         .context("the response has no ModifyIndex field")
 }
 
+fn unix_time_ms() -> Result<u128> {
+    Ok(SystemTime::UNIX_EPOCH.elapsed()?.as_millis())
+}
+
 fn value(server: &Server) -> Result<String> {
     Ok(server.get("/v1/kv/app/color?raw")?.text())
 }
@@ -333,6 +337,11 @@ fn point_in_time_restore_works_by_index_and_by_time() -> Result<()> {
     for n in 0..8 {
         let color = format!("color-{n}");
         let index = write_logged(&server, &dir, &color)?;
+        // The server rounds the time of an entry up to the next millisecond, and the entry can reach the file before then.
+        let logged_ms = unix_time_ms()?;
+        wait_until("the next millisecond to begin", TIMEOUT, || {
+            Ok((unix_time_ms()? > logged_ms).then_some(()))
+        })?;
         restore_points.push((index, format_time(SystemTime::now())?, color));
     }
     wait_until("a third snapshot to be saved", TIMEOUT, || {
