@@ -1,12 +1,12 @@
 # A three-server cluster, which tolerates the failure of one server:
 #
-#   export LICTOR_KEY=$(docker run --rm lictor:0.1.0 keygen)
+#   export LICTOR_KEY=$(docker run --rm lictor:0.2.0 keygen)
 #   docker compose -f cluster.yaml up -d
 #
 # Running all three on one host is only a demonstration. To survive a host failure, run each server on a separate host.
 # The HTTP APIs are published on 127.0.0.1, ports 8500, 8510 and 8520.
 x-server: &server
-  image: lictor:0.1.0
+  image: lictor:0.2.0
   command:
     - agent
     - -server

@@ -2,7 +2,7 @@
 # The web UI is at http://127.0.0.1:8500/ui/
 services:
   lictor:
-    image: lictor:0.1.0
+    image: lictor:0.2.0
     # The host name is the node name, so it must not change when the container is recreated.
     hostname: lictor
     command: agent -server -bootstrap-expect=1 -data-dir=/var/lib/lictor -client=0.0.0.0

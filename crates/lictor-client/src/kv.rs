@@ -76,10 +76,6 @@ impl ApiResponse {
 }
 
 /// Keys. Each method returns the errors of [`Client::send`]. After a failed write, see [`ClientError::is_outcome_unknown`].
-#[expect(
-    clippy::missing_errors_doc,
-    reason = "the errors are the same for all methods, and are stated above"
-)]
 impl Client {
     /// Reads a key. Returns `None` if it does not exist.
     pub async fn get(&self, key: &str) -> Result<Option<KvEntry>, ClientError> {
