@@ -37,7 +37,7 @@ fn widest_mode(name: &str) -> u32 {
     let is_certificate = name.rsplit('.').next() == Some("pem") && !name.contains("-key.");
     match name {
         "agent.log" => 0o640,
-        "agent.pid" | "init.conf" => 0o644,
+        "agent.pid" => 0o644,
         _ if is_certificate => 0o644,
         _ => 0o700,
     }

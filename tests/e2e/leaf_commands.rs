@@ -45,7 +45,7 @@ scenarios! {
     catalog_commands: data::catalog => ["demo", "services", "catalog", "maint", "event", "rtt"];
     diagnostic_commands: operations::diagnostics => ["info", "reload", "monitor", "debug", "doctor", "keyring"];
     cluster_commands: operations::cluster => ["join", "members", "operator", "leave", "force-leave"];
-    offline_commands: local::offline => ["completion", "exec", "init", "keygen", "man", "tls", "validate", "version"];
+    offline_commands: local::offline => ["completion", "exec", "init", "install", "keygen", "man", "tls", "validate", "version"];
     server_commands: local::servers => ["agent", "raft-kv-demo", "recover"];
 }
 

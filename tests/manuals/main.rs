@@ -12,6 +12,7 @@ mod command_lines;
 mod debian_package;
 mod examples;
 mod fixtures;
+mod install_command;
 mod page;
 mod private_host;
 mod runner;

@@ -66,8 +66,10 @@ pub(crate) enum Command {
     ForceLeave(cluster::ForceLeaveArgs),
     /// Print the agent's status and statistics.
     Info(agent_admin::InfoArgs),
-    /// Generate configuration and certificates for a secure cluster, one directory per server.
+    /// Generate configuration and certificates for a secure cluster, as one bundle per host.
     Init(init::InitArgs),
+    /// Install a bundle from `lictor init` on this host, and start the systemd service with it.
+    Install(init::InstallArgs),
     /// Join the agent to a cluster.
     Join(cluster::JoinArgs),
     /// Generate a new cluster encryption key.

@@ -11,6 +11,7 @@ pub(crate) mod doctor;
 pub(crate) mod event;
 mod incomplete_results;
 pub(crate) mod init;
+pub(crate) mod install;
 pub(crate) mod job;
 pub(crate) mod join_leave;
 pub(crate) mod keygen;

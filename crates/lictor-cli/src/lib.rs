@@ -60,7 +60,7 @@ Try it out:
 
 Run it in production:
   lictor init                       generate a secure cluster configuration
-  lictor agent -config-dir=/etc/lictor
+  sudo lictor install BUNDLE        install one host's part of it, and start the service
   lictor members                    list the servers and client agents
   lictor snapshot save all.snap     save a snapshot of the cluster state
 
@@ -267,6 +267,7 @@ async fn dispatch(command: Command, ui: &mut Ui<'_>) -> ExitCodeResult {
         Command::ForceLeave(args) => commands::join_leave::force_leave(&args, ui).await,
         Command::Info(args) => commands::agent_admin::info(&args, ui).await,
         Command::Init(args) => commands::init::run(&args, ui),
+        Command::Install(args) => commands::install::run(&args, ui).await,
         Command::Join(args) => commands::join_leave::join(&args, ui).await,
         Command::Keygen => commands::keygen::run(ui),
         Command::Keyring(args) => commands::keyring::run(&args, ui).await,

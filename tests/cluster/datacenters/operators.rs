@@ -72,7 +72,7 @@ fn datacenters_from_init_federate_with_tls_and_grant_a_remote_lock() -> Result<(
     wait_until("the first datacenter", TIMEOUT, || {
         east.run(&east.token, &["acl", "token", "list"]).map(Some)
     })?;
-    ensure!(west.run(&east.token, &["kv", "put", "a"]).is_err() && west.steps.len() == 2);
+    ensure!(west.run(&east.token, &["kv", "put", "a"]).is_err() && west.steps.len() == 3);
     for step in &west.steps {
         let step = step.replace("'acl = \"write\"'", "acl=\"write\"");
         east.run(&east.token, &step.split(' ').skip(1).collect::<Vec<_>>())?;

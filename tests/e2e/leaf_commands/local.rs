@@ -18,6 +18,8 @@ pub(super) fn offline(user: &mut User) -> Result<()> {
     user.run("tls cert create -server", "==> Saved dc1-server-consul-0.pem")?;
     user.run("init -in-place", "Created cluster/")?;
     user.run("validate cluster/server-1", "Configuration is valid!")?;
+    // The tests of the Debian package install real bundles, on a private host.
+    user.fail("install no-such-bundle", "Nothing was changed.")?;
     user.fail("exec -node=a -verbose uptime -p", "exec is not supported")
 }
 

@@ -1,4 +1,4 @@
-//! Flags of the `init` and `doctor` commands.
+//! Flags of the `init`, `install` and `doctor` commands.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use super::connection::ClientArgs;
 
 #[derive(Debug, Args)]
 pub(crate) struct InitArgs {
-    /// Comma-separated IP addresses of the servers. One server configuration is generated per address.
+    /// Comma-separated IP addresses of the servers. One bundle is generated per address.
     #[arg(
         long,
         value_name = "ADDRESS,...",
@@ -18,24 +18,50 @@ pub(crate) struct InitArgs {
         default_value = "127.0.0.1"
     )]
     pub(crate) bind: Vec<IpAddr>,
+    /// Comma-separated IP addresses of client agents. One bundle is generated per address.
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',')]
+    pub(crate) client: Vec<IpAddr>,
+    /// Output directory of an earlier `lictor init`. Adds the bundles of -client to it, instead of generating a new cluster.
+    #[arg(long, value_name = "DIR", requires = "client", conflicts_with_all = ["bind", "dc", "dnsname", "out"])]
+    pub(crate) add_to: Option<PathBuf>,
     /// Name of the datacenter.
     #[arg(long, default_value = "dc1")]
     pub(crate) dc: String,
     /// Additional DNS name to include in the servers' certificates; may be repeated.
     #[arg(long, value_name = "NAME")]
     pub(crate) dnsname: Vec<String>,
-    /// Validity period of the servers' certificates, in days.
+    /// Validity period of the agents' certificates, in days.
     #[arg(long, default_value_t = 365)]
     pub(crate) days: u32,
     /// Output directory of an earlier `lictor init`. The new datacenter shares its CA and cluster key, and joins its servers.
     #[arg(long, value_name = "DIR")]
     pub(crate) federate_with: Option<PathBuf>,
-    /// Generate configurations that run all servers on this host, each directly from its generated directory.
+    /// Generate configurations that run all agents on this host, each directly from its generated directory.
     #[arg(long)]
     pub(crate) in_place: Option<bool>,
     /// Output directory. It must not exist yet.
     #[arg(long, value_name = "DIR", default_value = "cluster")]
     pub(crate) out: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InstallArgs {
+    /// The directory that `lictor init` generated for this host, such as server-1.
+    #[arg(value_name = "BUNDLE")]
+    pub(crate) bundle: PathBuf,
+    /// What happens to the data on this host. By default, the data of the bundle's own node is kept, and that of an unused
+    /// single server is moved aside. With any other data, the command fails and changes nothing.
+    #[arg(long, value_enum)]
+    pub(crate) data: Option<ExistingData>,
+}
+
+/// What `install` does with the contents of the data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum ExistingData {
+    /// Start with the existing data.
+    Keep,
+    /// Move the existing data into a subdirectory, and start without it.
+    Replace,
 }
 
 #[derive(Debug, Args)]

@@ -1,24 +1,28 @@
-//! Implements `init`, which generates a configuration directory for each server of a new cluster, with TLS
-//! and ACLs enabled from the first start.
+//! Implements `init`, which generates a bundle for each host of a new cluster, with TLS and ACLs enabled from the
+//! first start. `install` installs a bundle on its host.
 //!
 //! ```text
 //! cluster/ca.pem             CA certificate for clients
 //! cluster/authority/         CA certificate and private key; must not be copied to servers
-//! cluster/server-1/          /etc/lictor of the first server: lictor.hcl, its certificate, a systemd drop-in
+//! cluster/dns-token          secret of the token with which the agents serve DNS; the operator creates that token
+//! cluster/server-1/          bundle of the first server: lictor.hcl, ca.pem, its certificate and its key
+//! cluster/client-1/          bundle of the first client agent
 //! ```
 //!
 //! With `-federate-with`, the CA and the cluster key come from such a directory, and the new one has no `authority`. It has
-//! the file `replication-token` instead, because the new datacenter copies its ACLs from the first one's primary.
+//! the file `replication-token` instead, because the new datacenter replicates its ACLs from the first one's primary.
 
+mod clients;
 mod first_datacenter;
 
+use std::collections::BTreeSet;
 use std::fs::DirBuilder;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use lictor_client::os_error;
-use lictor_config::ConfigSources;
+use lictor_config::{ConfigSources, RuntimeConfig};
 use lictor_peer::certs::{self, CaParams, CertKeyPair, CertRequest, CertUsage, CertificateError};
 use uuid::Uuid;
 
@@ -27,34 +31,20 @@ use super::tls::create_new_file;
 use super::{CommandError, CommandResult, Ui, keygen};
 use crate::args::init::InitArgs;
 
-const CONFIG_DIR: &str = "/etc/lictor";
-const DATA_DIR: &str = "/var/lib/lictor";
+pub(super) const CONFIG_FILE: &str = "lictor.hcl";
+pub(super) const CONFIG_DIR: &str = "/etc/lictor";
+pub(super) const DATA_DIR: &str = "/var/lib/lictor";
 /// Consul's conventional HTTPS port.
 const HTTPS_PORT: u16 = 8501;
 /// The CA's files have the names that `tls cert create` expects by default, so that it can issue more certificates.
 const CA_CERTIFICATE_FILE: &str = "authority/consul-agent-ca.pem";
 const CA_KEY_FILE: &str = "authority/consul-agent-ca-key.pem";
+const DNS_TOKEN_FILE: &str = "dns-token";
 const REPLICATION_TOKEN_FILE: &str = "replication-token";
 /// The default of the setting `domain`.
 const DEFAULT_DOMAIN: &str = "consul";
 /// Validity period of the generated CA certificate.
 const CA_VALIDITY_DAYS: u32 = 3650;
-
-/// A systemd drop-in that grants the `lictor` group access to the configuration. Files copied to the host are
-/// owned by root, but the server runs as its own user.
-const SYSTEMD_DROP_IN: &str = "\
-# Makes /etc/lictor readable only by root and the lictor group. Install it in /etc/systemd/system/lictor.service.d.
-[Service]
-ExecStartPre=+/bin/sh -c 'chown -R root:lictor /etc/lictor && chmod -R u=rwX,g=rX,o= /etc/lictor'
-ExecReload=
-ExecReload=+/bin/sh -c 'chown -R root:lictor /etc/lictor && chmod -R u=rwX,g=rX,o= /etc/lictor'
-ExecReload=/usr/bin/lictor validate -quiet /etc/lictor
-ExecReload=/bin/kill -HUP $MAINPID
-# A signal has no result, so this command reports the certificates that make the reload fail.
-ExecReload=/usr/bin/lictor validate -quiet -certificates /etc/lictor
-# Disable core dumps, because they would contain keys and values.
-LimitCORE=0
-";
 
 /// Settings and secrets shared by all servers of the new cluster.
 struct ClusterPlan<'a> {
@@ -63,133 +53,202 @@ struct ClusterPlan<'a> {
     key: String,
     /// The secret of the management token, or with `first`, of the replication token.
     token: String,
+    dns_token: String,
     /// The datacenter to federate with.
     first: Option<FirstDatacenter>,
+}
+
+/// The bundle of one server or client agent.
+struct BundlePlan<'a> {
+    args: &'a InitArgs,
+    /// The absolute path of the output directory.
+    out: &'a Path,
+    /// The name of the node and of the bundle's directory.
+    name: String,
+    address: IpAddr,
 }
 
 /// A file to generate: its path relative to the output directory, its contents, and its Unix mode.
 type PlannedFile = (PathBuf, String, u32);
 
 pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let cert_error =
-        |error: CertificateError| CommandError(format!("Error generating certificates: {error}"));
+    if let Some(dir) = &args.add_to {
+        return clients::add_to(dir, args, ui);
+    }
+    check_distinct(args.bind.iter().chain(&args.client).copied())?;
     let out = std::path::absolute(&args.out)?;
-    let ca = CaParams {
-        common_name: "Lictor Agent CA",
-        days: CA_VALIDITY_DAYS,
-        permitted_domains: &[],
-    };
-    let first = args.federate_with.as_deref();
-    let first = first.map(|dir| FirstDatacenter::load(dir, args)).transpose()?;
-    let (ca, key) = match &first {
-        Some(first) => (first.ca.clone(), first.key.clone()),
-        None => (certs::create_ca(&ca).map_err(cert_error)?, keygen::new_key()?),
-    };
-    let token = Uuid::new_v4().to_string();
-    let mut files: Vec<PlannedFile> = vec![("ca.pem".into(), ca.certificate.clone(), 0o644)];
-    if first.is_some() {
-        files.push((REPLICATION_TOKEN_FILE.into(), format!("{token}\n"), 0o600));
-    } else {
-        files.push((CA_CERTIFICATE_FILE.into(), ca.certificate.clone(), 0o644));
-        files.push((CA_KEY_FILE.into(), ca.key.clone(), 0o600));
-    }
-    let cluster = ClusterPlan {
+    let cluster = ClusterPlan::new(args)?;
+    let plan = |(number, &address)| BundlePlan {
         args,
-        ca,
-        key,
-        token,
-        first,
+        out: &out,
+        name: format!("server-{number}"),
+        address,
     };
-    for (number, address) in (1..).zip(&args.bind) {
-        let server = cluster.server_files(number, *address, &out).map_err(cert_error)?;
-        let sources = ConfigSources {
-            fragments: vec![server[0].1.clone()],
-            ..ConfigSources::default()
-        };
-        // Validate the generated configuration, because the datacenter name may be invalid.
-        sources.load().map_err(|error| CommandError(error.to_string()))?;
-        files.extend(server);
+    let mut plans: Vec<_> = (1_u64..).zip(&args.bind).map(plan).collect();
+    let (mut files, mut servers) = (cluster.shared_files(), Vec::new());
+    for plan in &plans {
+        // Loading the configuration validates it, because the datacenter name may be invalid.
+        servers.push(load(cluster.configuration(plan))?);
+        files.extend(cluster.server_files(plan)?);
     }
+    for plan in clients::plans(args, &out, 1) {
+        files.extend(clients::bundle_files(&plan, &cluster.ca, &servers)?);
+        plans.push(plan);
+    }
+    let created = DirBuilder::new().mode(0o700).create(&out);
+    created.map_err(|error| write_error(&out, &error))?;
     write_files(&out, &files)?;
-    print_next_steps(&cluster, ui)?;
-    Ok(())
+    Ok(print_next_steps(&cluster, &plans, ui)?)
 }
 
-/// Creates the output directory, which must not exist yet, and writes all files into it.
-fn write_files(out: &Path, files: &[PlannedFile]) -> CommandResult {
-    let failed = |path: &Path, error| {
-        let reason = os_error(&error);
-        CommandError(format!("Error writing {}: {reason}", path.display()))
+fn check_distinct(mut addresses: impl Iterator<Item = IpAddr>) -> CommandResult {
+    let mut seen = BTreeSet::new();
+    match addresses.find(|address| !seen.insert(*address)) {
+        None => Ok(()),
+        Some(address) => Err(CommandError::error(format_args!(
+            "{address} is the address of two agents. Each needs its own"
+        ))),
+    }
+}
+
+fn load(configuration: String) -> Result<RuntimeConfig, CommandError> {
+    let sources = ConfigSources {
+        fragments: vec![configuration],
+        ..ConfigSources::default()
     };
-    let mut dir_builder = DirBuilder::new();
-    dir_builder.mode(0o700);
-    dir_builder.create(out).map_err(|error| failed(out, error))?;
-    dir_builder.recursive(true);
+    sources.load().map_err(|error| CommandError(error.to_string()))
+}
+
+/// Writes new files into the output directory.
+fn write_files(out: &Path, files: &[PlannedFile]) -> CommandResult {
     for (name, text, mode) in files {
         let path = out.join(name);
         let dir = path.parent().unwrap_or(out);
-        dir_builder.create(dir).map_err(|error| failed(dir, error))?;
-        create_new_file(&path, text, *mode).map_err(|error| failed(&path, error))?;
+        let created = DirBuilder::new().mode(0o700).recursive(true).create(dir);
+        created.map_err(|error| write_error(dir, &error))?;
+        create_new_file(&path, text, *mode).map_err(|error| write_error(&path, &error))?;
     }
     Ok(())
 }
 
-impl ClusterPlan<'_> {
-    /// Generates the files of one server. The configuration file is the first element.
-    fn server_files(
+fn write_error(path: &Path, error: &std::io::Error) -> CommandError {
+    CommandError(format!("Error writing {}: {}", path.display(), os_error(error)))
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "passed directly to map_err")]
+fn certificate_error(error: CertificateError) -> CommandError {
+    CommandError(format!("Error generating certificates: {error}"))
+}
+
+impl BundlePlan<'_> {
+    fn is_in_place(&self) -> bool {
+        self.args.in_place == Some(true)
+    }
+
+    /// Returns the path at which the agent will find the bundle's file `name`, as an HCL string.
+    fn quoted_path(&self, name: &str) -> String {
+        let dir = if self.is_in_place() {
+            self.out.join(&self.name)
+        } else {
+            PathBuf::from(CONFIG_DIR)
+        };
+        quoted(&dir.join(name).to_string_lossy())
+    }
+
+    fn quoted_data_dir(&self) -> String {
+        if self.is_in_place() {
+            self.quoted_path("data")
+        } else {
+            quoted(DATA_DIR)
+        }
+    }
+
+    /// Returns the files of the bundle, with a new certificate for `names`, the agent's address and the loopback address.
+    fn files(
         &self,
-        number: usize,
-        address: IpAddr,
-        out: &Path,
-    ) -> Result<Vec<PlannedFile>, CertificateError> {
-        let name = format!("server-{number}");
-        let dc = &self.args.dc;
+        configuration: String,
+        ca: &CertKeyPair,
+        usage: CertUsage,
+        mut names: Vec<String>,
+    ) -> Result<Vec<PlannedFile>, CommandError> {
+        names.push("localhost".to_owned());
+        let mut addresses = vec![IpAddr::V4(Ipv4Addr::LOCALHOST), self.address];
+        addresses.dedup();
+        let role = if usage == CertUsage::Server {
+            "server"
+        } else {
+            "client"
+        };
+        let request = CertRequest {
+            usage,
+            names: &names,
+            addresses: &addresses,
+            days: self.args.days,
+        };
+        let pair = certs::issue(ca, &request).map_err(certificate_error)?;
+        let dir = Path::new(&self.name);
+        Ok(vec![
+            (dir.join(CONFIG_FILE), configuration, 0o600),
+            (dir.join("ca.pem"), ca.certificate.clone(), 0o644),
+            (dir.join(format!("{role}.pem")), pair.certificate, 0o644),
+            (dir.join(format!("{role}-key.pem")), pair.key, 0o600),
+        ])
+    }
+}
+
+impl<'a> ClusterPlan<'a> {
+    fn new(args: &'a InitArgs) -> Result<Self, CommandError> {
+        let ca = CaParams {
+            common_name: "Lictor Agent CA",
+            days: CA_VALIDITY_DAYS,
+            permitted_domains: &[],
+        };
+        let first = args.federate_with.as_deref();
+        let first = first.map(|dir| FirstDatacenter::load(dir, args)).transpose()?;
+        let (ca, key) = match &first {
+            Some(first) => (first.ca.clone(), first.key.clone()),
+            None => (
+                certs::create_ca(&ca).map_err(certificate_error)?,
+                keygen::new_key()?,
+            ),
+        };
+        Ok(Self {
+            args,
+            ca,
+            key,
+            token: Uuid::new_v4().to_string(),
+            dns_token: Uuid::new_v4().to_string(),
+            first,
+        })
+    }
+
+    /// Returns the files that belong to no bundle.
+    fn shared_files(&self) -> Vec<PlannedFile> {
+        let mut files: Vec<PlannedFile> = vec![
+            ("ca.pem".into(), self.ca.certificate.clone(), 0o644),
+            (DNS_TOKEN_FILE.into(), format!("{}\n", self.dns_token), 0o600),
+        ];
+        if self.first.is_some() {
+            files.push((REPLICATION_TOKEN_FILE.into(), format!("{}\n", self.token), 0o600));
+        } else {
+            files.push((CA_CERTIFICATE_FILE.into(), self.ca.certificate.clone(), 0o644));
+            files.push((CA_KEY_FILE.into(), self.ca.key.clone(), 0o600));
+        }
+        files
+    }
+
+    fn server_files(&self, plan: &BundlePlan<'_>) -> Result<Vec<PlannedFile>, CommandError> {
+        let (name, dc) = (&plan.name, &self.args.dc);
         let domain = self.first.as_ref().map_or(DEFAULT_DOMAIN, |first| &first.domain);
         let mut names = vec![
             format!("server.{dc}.{domain}"),
             format!("{name}.server.{dc}.{domain}"),
         ];
-        names.push("localhost".to_owned());
         names.extend_from_slice(&self.args.dnsname);
-        let mut addresses = vec![IpAddr::V4(Ipv4Addr::LOCALHOST), address];
-        addresses.dedup();
-        let request = CertRequest {
-            usage: CertUsage::Server,
-            names: &names,
-            addresses: &addresses,
-            days: self.args.days,
-        };
-        let cert = certs::issue(&self.ca, &request)?;
-        let dir = Path::new(&name);
-        let mut files = vec![
-            (
-                dir.join("lictor.hcl"),
-                self.configuration(&name, address, out),
-                0o600,
-            ),
-            (dir.join("ca.pem"), self.ca.certificate.clone(), 0o644),
-            (dir.join("server.pem"), cert.certificate, 0o644),
-            (dir.join("server-key.pem"), cert.key, 0o600),
-        ];
-        if !self.is_in_place() {
-            let file = dir.join("lictor.service.d/init.conf");
-            files.push((file, SYSTEMD_DROP_IN.to_owned(), 0o644));
-        }
-        Ok(files)
+        plan.files(self.configuration(plan), &self.ca, CertUsage::Server, names)
     }
 
-    fn is_in_place(&self) -> bool {
-        self.args.in_place == Some(true)
-    }
-
-    fn configuration(&self, name: &str, address: IpAddr, out: &Path) -> String {
-        let (config, data) = if self.is_in_place() {
-            let dir = out.join(name);
-            (dir.clone(), dir.join("data"))
-        } else {
-            (PathBuf::from(CONFIG_DIR), PathBuf::from(DATA_DIR))
-        };
-        let file = |name: &str| quoted(&config.join(name).to_string_lossy());
+    fn configuration(&self, plan: &BundlePlan<'_>) -> String {
         let (addresses, first) = (self.args.bind.iter(), self.first.as_ref());
         let servers: Vec<_> = addresses.map(|address| quoted(&address.to_string())).collect();
         format!(
@@ -209,10 +268,12 @@ ports {{
   https = {HTTPS_PORT}
 }}
 acl {{
-  enabled        = true
-  default_policy = "deny"
+  enabled                  = true
+  default_policy           = "deny"
+  enable_token_persistence = true
   tokens {{
     {token_kind} = {token}
+    dns = {dns_token}
   }}
 }}
 
@@ -233,16 +294,17 @@ tls {{
 encrypt = {cluster_key}
 {federation}"#,
             dc = quoted(&self.args.dc),
-            name = quoted(name),
-            data = quoted(&data.to_string_lossy()),
+            name = quoted(&plan.name),
+            data = plan.quoted_data_dir(),
             count = servers.len(),
-            address = quoted(&address.to_string()),
+            address = quoted(&plan.address.to_string()),
             servers = servers.join(", "),
             token_kind = first.map_or("initial_management", |_| "replication"),
             token = quoted(&self.token),
-            ca = file("ca.pem"),
-            certificate = file("server.pem"),
-            key = file("server-key.pem"),
+            dns_token = quoted(&self.dns_token),
+            ca = plan.quoted_path("ca.pem"),
+            certificate = plan.quoted_path("server.pem"),
+            key = plan.quoted_path("server-key.pem"),
             cluster_key = quoted(&self.key),
             federation = first.map(FirstDatacenter::settings).unwrap_or_default(),
         )
@@ -255,7 +317,11 @@ fn quoted(text: &str) -> String {
 }
 
 /// Prints instructions for starting the cluster and connecting to it.
-fn print_next_steps(cluster: &ClusterPlan<'_>, ui: &mut Ui<'_>) -> std::io::Result<()> {
+fn print_next_steps(
+    cluster: &ClusterPlan<'_>,
+    plans: &[BundlePlan<'_>],
+    ui: &mut Ui<'_>,
+) -> std::io::Result<()> {
     let args = cluster.args;
     let out = args.out.display();
     match &cluster.first {
@@ -267,41 +333,20 @@ fn print_next_steps(cluster: &ClusterPlan<'_>, ui: &mut Ui<'_>) -> std::io::Resu
              Open TCP port 8302 between the servers of all datacenters.\n"
         ))?,
     }
-    let servers = (1..).zip(&args.bind);
-    if cluster.is_in_place() {
-        ui.line("1. Start each server in a separate terminal:\n")?;
-        for (number, _) in servers {
-            ui.line(format_args!("   lictor agent -config-dir={out}/server-{number}"))?;
-        }
-    } else {
-        ui.line("1. Copy each server's directory to its host:\n")?;
-        for (number, address) in servers {
-            let host = host(*address);
-            ui.line(format_args!(
-                "   scp -r {out}/server-{number}/. {host}:lictor-config"
-            ))?;
-        }
-        ui.line(format_args!(
-            "\n   Then run these commands on each host. A server that keeps the data of an earlier start stays a \
-             cluster of its own.\n\n   \
-             sudo systemctl stop lictor\n   \
-             sudo mv -T --backup=numbered {DATA_DIR} {DATA_DIR}.old\n   \
-             sudo cp -r lictor-config/. {CONFIG_DIR}/ && rm -r lictor-config\n   \
-             sudo install -D -m 644 -t /etc/systemd/system/lictor.service.d {CONFIG_DIR}/lictor.service.d/init.conf\n   \
-             sudo systemctl daemon-reload && sudo systemctl start lictor"
-        ))?;
-    }
+    print_installation("1. ", &args.out, plans, ui)?;
     let first = args.bind.first().copied().map(host).unwrap_or_default();
     let ca = std::path::absolute(args.out.join("ca.pem"))?;
-    let ca = ca.display();
+    let (ca, dc) = (ca.display(), args.dc.to_ascii_lowercase());
+    let create_dns_token = format!(
+        "lictor acl token create -description=dns-{dc} -templated-policy=builtin/dns -secret=@{out}/{DNS_TOKEN_FILE}"
+    );
     if let Some(FirstDatacenter { primary, .. }) = &cluster.first {
-        let dc = args.dc.to_ascii_lowercase();
         return ui.line(format_args!(
-            "\n2. Create the token with which {dc} copies the ACLs of datacenter {primary}. Until then, {dc} denies all requests.\n   \
-             Run these commands against {primary}, with its management token:\n\n   \
+            "\n2. Create the token with which {dc} replicates the ACLs of datacenter {primary}, and the one with which it serves DNS.\n   \
+             Until then, {dc} denies all requests. Run these commands against {primary}, with its management token:\n\n   \
              lictor acl policy create -name=replication-{dc} -rules='acl = \"write\"'\n   \
              lictor acl token create -description=replication-{dc} -policy-name=replication-{dc} \
-             -secret=@{out}/{REPLICATION_TOKEN_FILE}\n\n\
+             -secret=@{out}/{REPLICATION_TOKEN_FILE}\n   {create_dns_token}\n\n\
              3. Connect to the new cluster. The tokens of {primary} work there within a few seconds:\n\n   \
              export CONSUL_HTTP_ADDR=https://{first}:{HTTPS_PORT}\n   export CONSUL_CACERT={ca}\n   \
              lictor acl replication status\n   lictor doctor"
@@ -311,11 +356,37 @@ fn print_next_steps(cluster: &ClusterPlan<'_>, ui: &mut Ui<'_>) -> std::io::Resu
         "\n2. Connect to the cluster once all servers are running. This management token has full access:\n\n   \
          export CONSUL_HTTP_ADDR=https://{first}:{HTTPS_PORT}\n   export CONSUL_CACERT={ca}\n   \
          export CONSUL_HTTP_TOKEN={}\n   lictor members\n   lictor doctor\n\n\
+         3. Create the token with which the agents serve DNS. Every host that reaches port 8600 can then look up all services:\n\n   \
+         {create_dns_token}\n\n\
          The web UI is at https://{first}:{HTTPS_PORT}/ui/. Import {out}/ca.pem into the browser first.\n\
-         The token is also stored in {out}/server-*/lictor.hcl, as acl.tokens.initial_management.\n\
+         The management token is also stored in {out}/server-*/lictor.hcl, as acl.tokens.initial_management.\n\
          To revoke it, remove that setting on every server, run `lictor reload` on each, and delete the token.",
         cluster.token
     ))
+}
+
+/// Prints how to start the agents of `plans`, whose bundles are in `out`. The text begins with `step`.
+fn print_installation(
+    step: &str,
+    out: &Path,
+    plans: &[BundlePlan<'_>],
+    ui: &mut Ui<'_>,
+) -> std::io::Result<()> {
+    let out = out.display();
+    if plans.iter().any(BundlePlan::is_in_place) {
+        ui.line(format_args!("{step}Start each agent in a separate terminal:\n"))?;
+        let print =
+            |plan: &BundlePlan<'_>| ui.line(format_args!("   lictor agent -config-dir={out}/{}", plan.name));
+        return plans.iter().try_for_each(print);
+    }
+    ui.line(format_args!("{step}Copy each bundle to its host:\n"))?;
+    for BundlePlan { name, address, .. } in plans {
+        ui.line(format_args!("   scp -r {out}/{name} {}:", host(*address)))?;
+    }
+    ui.line("\n   Then install Lictor's package on each host, and run its command there:\n")?;
+    plans
+        .iter()
+        .try_for_each(|plan| ui.line(format_args!("   sudo lictor install {}", plan.name)))
 }
 
 /// Formats an IP address for use before a port, with brackets around an IPv6 address.
@@ -378,16 +449,10 @@ mod tests {
             .mode();
         assert_eq!(mode & 0o777, 0o700);
         assert!(result.out.contains("scp -r "), "{}", result.out);
-        let guide = include_str!("../../../../docs/getting-started/install.md");
-        let commands = result
-            .out
-            .lines()
-            .map(str::trim)
-            .filter(|line| line.starts_with("sudo "));
-        let commands = commands.collect::<Vec<_>>().join("\n");
         assert!(
-            commands.contains("/var/lib/lictor.old") && guide.contains(&commands),
-            "{commands}"
+            result.out.contains("sudo lictor install server-3\n"),
+            "{}",
+            result.out
         );
 
         let error = run(&line, "", &[]).failure.expect("a second run should fail");

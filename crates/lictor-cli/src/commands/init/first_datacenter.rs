@@ -1,4 +1,4 @@
-//! Reads the output directory of an earlier `init`, for a datacenter that federates with it.
+//! Reads the output directory of an earlier `init`, for a datacenter that federates with it or for further client agents.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -40,17 +40,7 @@ impl FirstDatacenter {
     fn read(dir: &Path) -> Result<Self, String> {
         let ca = read_ca(dir)?;
         let configs = read_servers(dir)?;
-        let first = configs.first().ok_or(
-            "it has no server-* directory. Copy /etc/lictor of one of its servers into it, as server-1",
-        )?;
-        let shared =
-            |config: &RuntimeConfig| (config.peer_tls.policy.server_name.clone(), config.encrypt.clone());
-        if configs.iter().any(|config| shared(config) != shared(first)) {
-            return Err(
-                "its servers differ in datacenter, domain or encrypt. Give all of them the current values"
-                    .to_owned(),
-            );
-        }
+        let first = &configs[0];
         let key = first
             .encrypt
             .clone()
@@ -114,7 +104,7 @@ impl FirstDatacenter {
         };
         format!(
             "\n# The servers of datacenter {}, which introduce all other datacenters.\nretry_join_wan = [{}]\n{domain}\
-             \n# Policies, roles and global tokens are copies from this datacenter.\nprimary_datacenter = {}\n\
+             \n# Policies, roles and global tokens are replicated from this datacenter.\nprimary_datacenter = {}\n\
              acl {{\n  enable_token_replication = true\n}}\n",
             self.name,
             servers.join(", "),
@@ -124,7 +114,7 @@ impl FirstDatacenter {
 }
 
 /// Reads the CA, and checks that it can issue certificates.
-fn read_ca(dir: &Path) -> Result<CertKeyPair, String> {
+pub(super) fn read_ca(dir: &Path) -> Result<CertKeyPair, String> {
     let read = |file: &str| {
         std::fs::read_to_string(dir.join(file)).map_err(|error| {
             let reason = os_error(&error);
@@ -151,26 +141,53 @@ fn read_ca(dir: &Path) -> Result<CertKeyPair, String> {
     Ok(ca)
 }
 
-/// Loads the configuration in each `server-*` directory, in the order of their names.
-fn read_servers(dir: &Path) -> Result<Vec<RuntimeConfig>, String> {
-    let mut servers = Vec::new();
+/// Loads the configuration of each server. There is at least one, and all have the same datacenter, domain and cluster key.
+pub(super) fn read_servers(dir: &Path) -> Result<Vec<RuntimeConfig>, String> {
+    let configs: Vec<_> = read_bundles(dir, "server")?
+        .into_iter()
+        .map(|(_, config)| config)
+        .collect();
+    let first = configs
+        .first()
+        .ok_or("it has no server-* directory. Copy /etc/lictor of one of its servers into it, as server-1")?;
+    let shared =
+        |config: &RuntimeConfig| (config.peer_tls.policy.server_name.clone(), config.encrypt.clone());
+    if configs.iter().any(|config| shared(config) != shared(first)) {
+        return Err(
+            "its servers differ in datacenter, domain or encrypt. Give all of them the current values"
+                .to_owned(),
+        );
+    }
+    Ok(configs)
+}
+
+/// Loads the configuration in each directory `ROLE-NUMBER`, in the order of the numbers. A renamed directory gets number 0.
+pub(super) fn read_bundles(dir: &Path, role: &str) -> Result<Vec<(u64, RuntimeConfig)>, String> {
+    let mut bundles = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(|error| os_error(&error))? {
         let entry = entry.map_err(|error| os_error(&error))?;
-        if entry.file_name().to_string_lossy().starts_with("server-") && entry.path().is_dir() {
-            servers.push(entry.path());
+        if let Some(suffix) = entry
+            .file_name()
+            .to_string_lossy()
+            .strip_prefix(&format!("{role}-"))
+            && entry.path().is_dir()
+        {
+            bundles.push((suffix.parse::<u32>().map_or(0, u64::from), entry.path()));
         }
     }
-    servers.sort();
-    let load = |path: &std::path::PathBuf| {
+    bundles.sort();
+    let load = |(number, path): (u64, std::path::PathBuf)| {
         let sources = ConfigSources {
             paths: vec![path.clone()],
             ..ConfigSources::default()
         };
-        sources
-            .load()
-            .map_err(|error| format!("failed to load {}: {error}", path.display()))
+        let config = sources.load();
+        Ok((
+            number,
+            config.map_err(|error| format!("failed to load {}: {error}", path.display()))?,
+        ))
     };
-    servers.iter().map(load).collect()
+    bundles.into_iter().map(load).collect()
 }
 
 #[cfg(test)]

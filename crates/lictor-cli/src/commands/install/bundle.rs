@@ -1,0 +1,175 @@
+//! A bundle: the directory that `init` generates for one host, whose files belong in `/etc/lictor`.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind, Write as _};
+use std::net::UdpSocket;
+use std::os::unix::fs::{PermissionsExt as _, fchown};
+use std::path::{Path, PathBuf};
+
+use lictor_config::{ConfigSources, DefinitionValidators, RuntimeConfig, read_pem};
+
+use super::{create_replaced_dir, data_dir, failed_to};
+use crate::commands::init::{CONFIG_DIR, CONFIG_FILE, DATA_DIR};
+use crate::commands::unusable_certificates;
+
+/// A bundle of release 0.1.0 has this directory, with a systemd drop-in that sets the owner of the files. This command does that itself.
+const OBSOLETE_DROP_IN_DIR: &str = "lictor.service.d";
+/// Maximum size of one file of a bundle.
+const FILE_MAX_BYTES: u64 = 16 << 20;
+
+/// A bundle that is valid on this host.
+pub(super) struct Bundle {
+    /// The path of each file in the bundle, by name.
+    files: BTreeMap<OsString, PathBuf>,
+    /// The configuration that the agent will have, including the other files in `/etc/lictor`. The paths of its certificates
+    /// point into the bundle.
+    pub(super) config: RuntimeConfig,
+    pub(super) data_dir: PathBuf,
+}
+
+impl Bundle {
+    /// Reads the bundle in `dir`, and checks that an agent can start with it on this host.
+    pub(super) fn load(dir: &Path, validators: Option<DefinitionValidators>) -> Result<Self, String> {
+        let files = list(dir)?;
+        let mut all = list_dir(Path::new(CONFIG_DIR))?;
+        all.extend(files.clone());
+        let is_config =
+            |path: &PathBuf| path.is_file() && path.extension().is_some_and(|it| it == "hcl" || it == "json");
+        let sources = ConfigSources {
+            paths: all.into_values().filter(is_config).collect(),
+            validators,
+            ..ConfigSources::default()
+        };
+        let mut config = sources.load().map_err(|error| error.to_string())?;
+        let data_dir = data_dir(&config)
+            .ok_or("the configuration has no data_dir.")?
+            .to_owned();
+        if data_dir != Path::new(DATA_DIR) && !data_dir.is_dir() {
+            return Err(format!(
+                "its data_dir {} does not exist. Create that directory, or generate the bundle without -in-place.",
+                data_dir.display()
+            ));
+        }
+        if UdpSocket::bind((config.bind_addr, 0))
+            .is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+        {
+            return Err(format!(
+                "it is for the host {}, and this host does not have that address.",
+                config.bind_addr
+            ));
+        }
+        for path in certificate_paths(&mut config) {
+            if let Some(own) = path
+                .strip_prefix(CONFIG_DIR)
+                .ok()
+                .and_then(|name| files.get(name.as_os_str()))
+            {
+                own.clone_into(path);
+            }
+        }
+        if let Some(unusable) = unusable_certificates::find(&config, true).into_iter().next() {
+            return Err(unusable.text);
+        }
+        Ok(Self {
+            files,
+            config,
+            data_dir,
+        })
+    }
+
+    /// Returns whether `installed` configures the same member of the same cluster, for example with an older certificate.
+    pub(super) fn is_same_member(&self, installed: &RuntimeConfig) -> bool {
+        let member = |config: &RuntimeConfig| {
+            let ca = read_pem(config.peer_tls.ca_file.as_ref()?).ok()?;
+            Some((
+                ca,
+                config.datacenter.clone(),
+                config.node_name.clone(),
+                config.server,
+            ))
+        };
+        member(installed).is_some_and(|installed| Some(installed) == member(&self.config))
+    }
+
+    /// Writes the files to `/etc/lictor`, where only root and `group` can read them. Returns the directory that keeps the files
+    /// that had other contents, if there were any.
+    pub(super) fn write_files(&self, group: u32) -> Result<Option<PathBuf>, String> {
+        let (dir, mut saved) = (Path::new(CONFIG_DIR), None::<PathBuf>);
+        // The configuration file comes last, so that it never names a certificate that is still missing.
+        let mut files: Vec<_> = self.files.iter().collect();
+        files.sort_by_key(|(name, _)| *name == CONFIG_FILE);
+        for (name, source) in files {
+            let (contents, path) = (
+                fs::read(source).map_err(failed_to("read", source))?,
+                dir.join(name),
+            );
+            if path.exists() && !fs::read(&path).is_ok_and(|old| old == contents) {
+                let saved = match &mut saved {
+                    Some(saved) => saved,
+                    None => saved.insert(create_replaced_dir(dir)?),
+                };
+                let old = saved.join(name);
+                let linked = fs::hard_link(&path, &old).and_then(|()| lictor_fs::sync_parent(&old));
+                linked.map_err(failed_to("save", &path))?;
+            }
+            write_for_group(&path, &contents, group).map_err(failed_to("write", &path))?;
+        }
+        Ok(saved)
+    }
+}
+
+/// Returns the files of the bundle in `dir`.
+fn list(dir: &Path) -> Result<BTreeMap<OsString, PathBuf>, String> {
+    let mut files = list_dir(dir)?;
+    if !dir.join(CONFIG_FILE).is_file() {
+        return Err(format!(
+            "it has no {CONFIG_FILE}. Pass the directory that `lictor init` generated for this host, such as server-1."
+        ));
+    }
+    files.retain(|name, _| name != OBSOLETE_DROP_IN_DIR);
+    for path in files.values() {
+        let metadata = fs::metadata(path).map_err(failed_to("read", path))?;
+        if !metadata.is_file() || metadata.len() > FILE_MAX_BYTES {
+            return Err(format!(
+                "{} is not a file of at most {} MiB. Move it out of the bundle.",
+                path.display(),
+                FILE_MAX_BYTES >> 20
+            ));
+        }
+    }
+    Ok(files)
+}
+
+fn list_dir(dir: &Path) -> Result<BTreeMap<OsString, PathBuf>, String> {
+    let entries = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let entries = entries.map_err(failed_to("read", dir))?;
+    Ok(entries
+        .iter()
+        .map(|entry| (entry.file_name(), entry.path()))
+        .collect())
+}
+
+fn certificate_paths(config: &mut RuntimeConfig) -> impl Iterator<Item = &mut PathBuf> {
+    let https = config
+        .tls
+        .as_mut()
+        .map(|tls| (&mut tls.ca_file, &mut tls.identity));
+    let peers = (&mut config.peer_tls.ca_file, &mut config.peer_tls.identity);
+    https.into_iter().chain([peers]).flat_map(|(ca, identity)| {
+        let identity = identity
+            .iter_mut()
+            .flat_map(|files| [&mut files.cert_file, &mut files.key_file]);
+        ca.iter_mut().chain(identity)
+    })
+}
+
+/// Atomically replaces a file in `/etc/lictor` with one that `group` can read.
+fn write_for_group(path: &Path, contents: &[u8], group: u32) -> io::Result<()> {
+    let mut file = tempfile::NamedTempFile::new_in(CONFIG_DIR)?;
+    file.write_all(contents)?;
+    fchown(file.as_file(), None, Some(group))?;
+    file.as_file().set_permissions(Permissions::from_mode(0o640))?;
+    lictor_fs::persist(file.as_file(), file.path(), path)
+}
