@@ -273,16 +273,16 @@ fn backups_of_a_lost_cluster_stay_apart_from_those_of_its_successor() -> Result<
 }
 
 #[test]
-fn indexes_that_a_copy_of_the_data_directory_uses_again_are_ambiguous() -> Result<()> {
+fn indexes_that_a_clone_of_the_data_directory_uses_again_are_ambiguous() -> Result<()> {
     with_cluster(1, |cluster| {
         let (dir, server) = (tempfile::tempdir()?, cluster.server_mut(0));
-        let copy = server.temp_dir().join("copy");
+        let clone = server.temp_dir().join("clone");
         server.kill()?;
         ensure!(
             std::process::Command::new("cp")
                 .arg("-a")
                 .arg(server.data_dir())
-                .arg(&copy)
+                .arg(&clone)
                 .status()?
                 .success()
         );
@@ -299,9 +299,9 @@ fn indexes_that_a_copy_of_the_data_directory_uses_again_are_ambiguous() -> Resul
             write_values(server, dir.path(), &format!("last {name}"), 1)?;
             stop(agent)?;
             server.kill()?;
-            if copy.exists() {
+            if clone.exists() {
                 fs::remove_dir_all(server.data_dir())?;
-                fs::rename(&copy, server.data_dir())?;
+                fs::rename(&clone, server.data_dir())?;
             }
         }
 

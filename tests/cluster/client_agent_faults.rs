@@ -405,16 +405,16 @@ fn blocking_query_does_not_wait_for_an_index_that_a_recovery_lost() -> Result<()
 }
 
 #[test]
-fn client_agent_prefers_its_cluster_to_a_recovered_copy() -> Result<()> {
+fn client_agent_prefers_its_cluster_to_a_recovered_clone() -> Result<()> {
     with_cluster(3, |cluster| {
         let agent = cluster.start_client_agent("web-1")?;
-        let copy = upstream(cluster, &agent)?;
-        let others = cluster.others(copy);
+        let clone = upstream(cluster, &agent)?;
+        let others = cluster.others(clone);
         cluster.await_convergence(&[0, 1, 2])?;
 
-        // The agent looks for another server only once the copy is running.
+        // The agent looks for another server only once the clone is running.
         agent.pause()?;
-        recover(cluster.server_mut(copy))?;
+        recover(cluster.server_mut(clone))?;
         cluster.await_leader(&others)?;
         ensure!(cluster.server(others[0]).put("/v1/kv/original", "v")?.is_true());
         agent.signal(Signal::CONT)?;

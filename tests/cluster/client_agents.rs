@@ -329,7 +329,8 @@ fn user_events_reach_client_agents() -> Result<()> {
             Ok(())
         };
 
-        // Firing does not wait for delivery, so a second event could overtake this one and end the query.
+        // Wait for the query's response before firing the other events. Delivery is asynchronous, so a later event
+        // could overtake this one and end the query first.
         fire(cluster.server(0), "for-all")?;
         let response = query
             .join()

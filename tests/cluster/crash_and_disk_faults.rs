@@ -508,7 +508,8 @@ fn abandoned_blocking_queries_leak_no_resources() -> Result<()> {
             for n in 0..BATCH_SIZE {
                 let mut poll = UnixStream::connect(&socket)?;
                 let query = ["k?", "?recurse&", "k?stale&", "other?"][n % 4];
-                // The restarted follower may still count as lagging. It would pass the queries to the leader, and not count them.
+                // `?noforward` keeps the queries on this follower. After its restart it may still count as lagging, and
+                // would then forward them to the leader instead of counting them as waiting.
                 write!(
                     poll,
                     "GET /v1/kv/{query}index={index}&wait=10m&noforward HTTP/1.1\r\nHost: x\r\n\r\n"

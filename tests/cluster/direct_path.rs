@@ -1,4 +1,4 @@
-//! A client agent whose upstream server is a follower sends to the leader what only the leader can answer.
+//! The direct path: a client agent whose upstream server is a follower sends writes and non-stale reads straight to the leader.
 
 use std::io::Write as _;
 use std::net::Ipv4Addr;
@@ -103,7 +103,7 @@ fn only_small_requests_that_need_the_leader_take_the_direct_path() -> Result<()>
             (false, "PUT", "/v1/event/fire/sent-at-most-once".to_owned(), ""),
             (false, "PUT", "/v1/kv/large".to_owned(), &*large),
         ] {
-            // A loaded machine can make the path close for a moment.
+            // Retry, because on a loaded machine a late ping can close the direct path for a moment.
             wait_until(
                 &format!("{method} {target} to take the expected path"),
                 TIMEOUT,
@@ -137,7 +137,8 @@ fn stale_reads_see_the_agents_write_before_its_slow_server_has_applied_it() -> R
             agent.client(),
         );
 
-        // A read may miss the write once it has waited for half a second, which a loaded machine can take.
+        // The follower waits at most half a second for the agent's write, which a loaded machine can exceed. A read
+        // that took that long may therefore miss the write.
         let mut check = |name: &str, sees_write: &mut dyn FnMut(&mut Client) -> Result<bool>| {
             let started = Instant::now();
             let is_seen = sees_write(&mut client)?;
@@ -180,7 +181,7 @@ fn stale_read_returns_old_data_while_its_servers_disk_is_stalled() -> Result<()>
         ensure!(agent.put("/v1/kv/k", "new")?.is_true());
         let (response, took) = Pending::send(&agent, "GET", "/v1/kv/k?stale&raw").join()?;
 
-        // The agent leaves a lagging server after two heartbeats.
+        // The read may return the new value if the agent has switched servers. It leaves a lagging server after two heartbeats.
         let has_moved = || anyhow::Ok(upstream(cluster, &agent)? != follower);
         ensure!(response.text() == "v" || has_moved()?, "{}", response.text());
         ensure!(took < Duration::from_secs(5), "the read took {took:?}");
@@ -234,7 +235,7 @@ fn rate_limits_end_the_direct_path_without_failing_a_request() -> Result<()> {
             ensure!(cluster.server(number).put("/v1/agent/reload", "")?.status == 200);
             anyhow::Ok(())
         };
-        // Each server admits a burst of ten seconds at its rate.
+        // Each server allows a burst of ten seconds' worth of requests, so the loops below need about 100 to reach the limit.
         let limits = r#"limits { request_limits { mode = "enforcing" read_rate = 10 write_rate = 10 } }"#;
 
         reload(leader, limits)?;
@@ -273,7 +274,7 @@ fn upstream_connection_stays_open_while_all_requests_take_the_direct_path() -> R
         let follower = leader_and_follower(cluster)?.1;
         let (agent, started) = (start_agent(cluster, follower, "")?, Instant::now());
 
-        // The agent may move to another server, where it needs a moment to open a tunnel.
+        // Allow a single check without a connection. The agent may switch to another server, and needs a moment to connect there.
         let mut checks_without_tunnel = 0;
         while started.elapsed() < BEYOND_IDLE_TIMEOUT || checks_without_tunnel > 0 {
             ensure!(agent.put("/v1/kv/k", "v")?.is_true());
@@ -294,11 +295,12 @@ fn leader_with_too_few_files_for_all_agents_refuses_the_direct_path() -> Result<
     }
     Cluster::new(3, 3)?.run_test(|cluster| {
         for number in SERVERS {
-            // That is enough for two connections of 24 agents.
+            // This limit lets a server reserve two connections each for 24 agents. The test starts more agents than that.
             cluster.launch_with(number, |options| options.open_files_max = Some(128))?;
         }
         cluster.await_ready()?;
-        // Waiting for their readiness would open tunnels, which would leave no room for the last agent's.
+        // Do not wait until these agents are ready. The readiness checks would open connections, and leave none for the
+        // last agent.
         let others = (0..25).map(|number| cluster.launch_client_agent(&format!("other-{number}"), ""));
         let _others: Vec<_> = others.collect::<Result<_>>()?;
         let (leader, follower) = leader_and_follower(cluster)?;
@@ -321,7 +323,8 @@ fn leader_with_too_few_files_for_all_agents_refuses_the_direct_path() -> Result<
 fn agent_that_reaches_only_a_follower_fails_no_request_and_returns_to_the_direct_path() -> Result<()> {
     with_agent_on_network(|network, cluster| {
         let (agent, leader) = (cluster.server(AGENT), cluster.await_leader(&SERVERS)?);
-        // Without the responses, the leader applies writes that the agent must not apply again.
+        // Drop the packets in each direction in turn. If only the responses are dropped, the leader applies the writes,
+        // and the agent's retries must not apply them again.
         for (from, to) in [(leader, AGENT), (AGENT, leader)] {
             await_direct_path(agent)?;
             let fallbacks = agent.metric(FALLBACKS)?;
@@ -363,7 +366,8 @@ fn write_is_not_repeated_at_the_upstream_server_after_its_client_has_disconnecte
             Ok((agent.metric(DIRECT)? >= sent + WRITES || has_fallen_back()?).then_some(()))
         })?;
         drop(streams);
-        // On a loaded machine, the agent may have repeated the writes before their clients left.
+        // On a loaded machine, the agent may have retried the writes before their clients disconnected. They are then
+        // rightly applied.
         let was_too_late = has_fallen_back()?;
 
         agent.await_gauge(FALLBACKS, |count| count > fallbacks)?;

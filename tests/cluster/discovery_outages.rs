@@ -288,7 +288,7 @@ fn restore_ends_the_last_results() -> Result<()> {
         })?;
         ensure!(lists_web(&agent.get(CACHED)?));
 
-        // The agent registers its service again when it has noticed the restore.
+        // The restore removes the agent's service. When the service is back in the catalog, the agent has noticed the restore.
         ensure!(server.put("/v1/snapshot", &snapshot)?.status == 200);
         wait_until("the agent to notice the restore", TIMEOUT, || {
             Ok(server

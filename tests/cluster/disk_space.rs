@@ -387,7 +387,7 @@ fn deleting_data_frees_space_on_a_disk_that_was_filled_while_the_checkpoint_lagg
         let server = cluster.server(0);
         await_writes(server, true)?;
         shim.set("lag", true)?;
-        // These values are half as large again as the base reserve.
+        // While the checkpoint lags, write 1.5 times as much as the server's base reserve of free disk space.
         let mut client = server.client();
         for n in 0..100 {
             ensure!(put(&mut client, &format!("data/{n}"), &random_value()?)?);

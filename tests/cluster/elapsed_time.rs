@@ -87,7 +87,7 @@ fn dead_agent_fails_and_is_removed_despite_frequent_elections() -> Result<()> {
             Ok(server.get("/v1/catalog/node/agent")?.json()?.is_null())
         })?;
 
-        // The last heartbeat was up to a second before the kill.
+        // The bounds are lower than the timeouts, which count from the agent's last heartbeat, up to a second before the kill.
         let removed = from.elapsed();
         ensure!(
             failed.as_secs() >= 8 && removed.as_secs() >= 16,

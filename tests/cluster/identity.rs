@@ -18,8 +18,8 @@ use crate::server_maintenance::await_voters;
 use crate::voter_changes::{acquire, await_release, ensure_locks_stay_held};
 use crate::{TIMEOUT, with_cluster};
 
-/// The address of a copy. The originals are at 127.0.0.1.
-const COPY_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+/// The address of a clone. The originals are at 127.0.0.1.
+const CLONE_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     ensure!(Command::new("cp").arg("-a").arg(from).arg(to).status()?.success());
@@ -28,22 +28,22 @@ fn copy_dir(from: &Path, to: &Path) -> Result<()> {
 
 /// Copies the data directory of a running agent, as a disk snapshot would.
 pub(crate) fn clone_data_dir(original: &Server) -> Result<PathBuf> {
-    let copy = original.temp_dir().join("copy");
+    let clone = original.temp_dir().join("clone");
     original.pause()?;
-    let copied = copy_dir(original.data_dir(), &copy);
+    let copied = copy_dir(original.data_dir(), &clone);
     original.signal(Signal::CONT)?;
-    copied.map(|()| copy)
+    copied.map(|()| clone)
 }
 
-fn launch_copy(original: &Server, client: bool) -> Result<Server> {
-    launch_at_copy_ip(original, clone_data_dir(original)?, client)
+fn launch_clone(original: &Server, client: bool) -> Result<Server> {
+    launch_at_clone_ip(original, clone_data_dir(original)?, client)
 }
 
-/// Starts a copy of `original` at [`COPY_IP`]. It would leave the cluster on SIGTERM.
-fn launch_at_copy_ip(original: &Server, data_dir: PathBuf, client: bool) -> Result<Server> {
+/// Starts a clone of `original` at [`CLONE_IP`]. It would leave the cluster on SIGTERM.
+fn launch_at_clone_ip(original: &Server, data_dir: PathBuf, client: bool) -> Result<Server> {
     Server::launch(ServerOptions {
         node_config: Some(NodeConfig {
-            address: COPY_IP,
+            address: CLONE_IP,
             ..original.node_config().clone()
         }),
         data_dir: Some(data_dir),
@@ -53,9 +53,9 @@ fn launch_at_copy_ip(original: &Server, data_dir: PathBuf, client: bool) -> Resu
     })
 }
 
-/// Starts the `number`th copy of a client agent, at an address of its own.
-fn launch_agent_copy(original: &Server, number: u8, retry_join: &[String]) -> Result<Server> {
-    let data_dir = original.temp_dir().join(format!("copy-{number}"));
+/// Starts the `number`th clone of a client agent, at an address of its own.
+fn launch_agent_clone(original: &Server, number: u8, retry_join: &[String]) -> Result<Server> {
+    let data_dir = original.temp_dir().join(format!("clone-{number}"));
     std::fs::rename(clone_data_dir(original)?, &data_dir)?;
     Server::launch(ServerOptions {
         node_config: Some(NodeConfig {
@@ -70,9 +70,9 @@ fn launch_agent_copy(original: &Server, number: u8, retry_join: &[String]) -> Re
 }
 
 /// Waits until the logs of both processes, and `doctor` at `server`, name both addresses.
-fn await_duplicate_reports(original: &Server, copy: &Server, server: &Server) -> Result<()> {
+fn await_duplicate_reports(original: &Server, clone: &Server, server: &Server) -> Result<()> {
     let fragments = ["duplicate", "127.0.0.1:", "127.0.0.2:"];
-    await_log_line(copy, &fragments)?;
+    await_log_line(clone, &fragments)?;
     await_log_line(original, &fragments)?;
     await_doctor(server, &fragments)
 }
@@ -100,17 +100,17 @@ pub(crate) fn ensure_fails_with(agent: &Server, text: &str) -> Result<()> {
 }
 
 #[test]
-fn copy_of_a_server_is_refused_and_the_original_keeps_its_place() -> Result<()> {
+fn clone_of_a_server_is_refused_and_the_original_keeps_its_place() -> Result<()> {
     with_cluster(3, |cluster| {
         let leader = cluster.await_leader(&[0, 1, 2])?;
         for number in [cluster.others(leader)[0], leader] {
-            let mut copy = launch_copy(cluster.server(number), false)?;
+            let mut clone = launch_clone(cluster.server(number), false)?;
             let other = cluster.others(number)[0];
 
-            await_duplicate_reports(cluster.server(number), &copy, cluster.server(other))?;
+            await_duplicate_reports(cluster.server(number), &clone, cluster.server(other))?;
 
-            ensure_fails_with(&copy, "duplicate")?;
-            // The copy is now the older process.
+            ensure_fails_with(&clone, "duplicate")?;
+            // The clone is now the older process.
             cluster.server_mut(number).crash_and_restart()?;
             for round in 0..8 {
                 ensure!(
@@ -120,8 +120,8 @@ fn copy_of_a_server_is_refused_and_the_original_keeps_its_place() -> Result<()> 
                         .is_true()
                 );
             }
-            copy.signal(Signal::TERM)?;
-            copy.await_exit()?;
+            clone.signal(Signal::TERM)?;
+            clone.await_exit()?;
             await_voters(cluster, &[0, 1, 2])?;
             let peers = cluster.server(other).get("/v1/status/peers")?.text();
             ensure!(!peers.contains("127.0.0.2"), "{peers}");
@@ -131,12 +131,12 @@ fn copy_of_a_server_is_refused_and_the_original_keeps_its_place() -> Result<()> 
 }
 
 #[test]
-fn join_command_does_not_admit_a_refused_copy() -> Result<()> {
+fn join_command_does_not_admit_a_refused_clone() -> Result<()> {
     with_cluster(3, |cluster| {
         let leader = cluster.await_leader(&[0, 1, 2])?;
         let original = cluster.others(leader)[0];
-        let copy = launch_copy(cluster.server(original), false)?;
-        ensure_fails_with(&copy, "duplicate")?;
+        let clone = launch_clone(cluster.server(original), false)?;
+        ensure_fails_with(&clone, "duplicate")?;
         cluster.server_mut(original).kill()?;
         await_failed(
             cluster.server(leader),
@@ -144,7 +144,7 @@ fn join_command_does_not_admit_a_refused_copy() -> Result<()> {
         )?;
 
         let member = join_address(cluster.server(leader).node_config());
-        let response = copy.put(&format!("/v1/agent/join/{member}"), "")?;
+        let response = clone.put(&format!("/v1/agent/join/{member}"), "")?;
 
         ensure!(response.text().contains("duplicate"), "{}", response.status);
         let peers = cluster.server(leader).get("/v1/status/peers")?.text();
@@ -153,54 +153,54 @@ fn join_command_does_not_admit_a_refused_copy() -> Result<()> {
     })
 }
 
-/// The cluster takes the copy for a server that has moved, and then depends on it.
+/// The cluster takes the clone for a server that has moved, and then depends on it.
 #[test]
-fn hung_server_that_resumes_does_not_displace_its_accepted_copy() -> Result<()> {
+fn hung_server_that_resumes_does_not_displace_its_accepted_clone() -> Result<()> {
     with_cluster(3, |cluster| {
         let leader = cluster.await_leader(&[0, 1, 2])?;
         let [hung, down] = [cluster.others(leader)[0], cluster.others(leader)[1]];
         cluster.server(hung).pause()?;
-        let data_dir = cluster.server(hung).temp_dir().join("copy");
+        let data_dir = cluster.server(hung).temp_dir().join("clone");
         copy_dir(cluster.server(hung).data_dir(), &data_dir)?;
-        let mut copy = launch_at_copy_ip(cluster.server(hung), data_dir, false)?;
-        copy.await_ready()?;
+        let mut clone = launch_at_clone_ip(cluster.server(hung), data_dir, false)?;
+        clone.await_ready()?;
         cluster.server_mut(down).kill()?;
-        ensure!(copy.put("/v1/kv/k", "before")?.is_true());
+        ensure!(clone.put("/v1/kv/k", "before")?.is_true());
 
         cluster.server(hung).signal(Signal::CONT)?;
 
         ensure_fails_with(cluster.server(hung), "duplicate")?;
-        ensure!(copy.put("/v1/kv/k", "after")?.is_true());
+        ensure!(clone.put("/v1/kv/k", "after")?.is_true());
         Ok(())
     })
 }
 
 #[test]
-fn copy_of_a_single_server_is_refused() -> Result<()> {
+fn clone_of_a_single_server_is_refused() -> Result<()> {
     let original = Server::start()?;
 
-    let copy = launch_copy(&original, false)?;
+    let clone = launch_clone(&original, false)?;
 
-    await_duplicate_reports(&original, &copy, &original)?;
-    ensure_fails_with(&copy, "duplicate")
+    await_duplicate_reports(&original, &clone, &original)?;
+    ensure_fails_with(&clone, "duplicate")
 }
 
-/// The old leader is cut off with a copy of a follower. Both sides elect a leader, usually in the same term.
+/// The old leader is cut off with a clone of a follower. Both sides elect a leader, usually in the same term.
 #[test]
 #[ignore = "needs root to create network namespaces"]
-fn server_that_followed_a_copy_serves_nothing_after_the_partition_heals() -> Result<()> {
-    for is_copy_stopped in [true, false] {
+fn server_that_followed_a_clone_serves_nothing_after_the_partition_heals() -> Result<()> {
+    for is_clone_stopped in [true, false] {
         let Some(network) = Network::new(4)? else {
             return skip("needs root to create network namespaces");
         };
         network
             .cluster(3)?
-            .run_test(|cluster| split_and_heal(&network, cluster, is_copy_stopped))?;
+            .run_test(|cluster| split_and_heal(&network, cluster, is_clone_stopped))?;
     }
     Ok(())
 }
 
-fn split_and_heal(network: &Network, cluster: &mut Cluster, is_copy_stopped: bool) -> Result<()> {
+fn split_and_heal(network: &Network, cluster: &mut Cluster, is_clone_stopped: bool) -> Result<()> {
     (0..3).try_for_each(|number| cluster.launch(number))?;
     cluster.await_ready()?;
     let minority = cluster.await_leader(&[0, 1, 2])?;
@@ -228,7 +228,7 @@ fn split_and_heal(network: &Network, cluster: &mut Cluster, is_copy_stopped: boo
     cluster.node_config_mut(3).name = name;
     cluster.launch_with(3, |options| options.data_dir = Some(data_dir))?;
     write(cluster.server(minority), "minority")?;
-    if is_copy_stopped {
+    if is_clone_stopped {
         cluster.server_mut(3).kill()?;
     }
 
@@ -266,7 +266,7 @@ fn split_and_heal(network: &Network, cluster: &mut Cluster, is_copy_stopped: boo
 }
 
 #[test]
-fn copy_of_a_client_agent_is_refused_and_does_not_keep_its_locks_alive() -> Result<()> {
+fn clone_of_a_client_agent_is_refused_and_does_not_keep_its_locks_alive() -> Result<()> {
     with_cluster(3, |cluster| {
         let (server, mut original) = (cluster.server(0), cluster.start_client_agent("web-1")?);
         let session = acquire(&original, "lock")?;
@@ -274,10 +274,10 @@ fn copy_of_a_client_agent_is_refused_and_does_not_keep_its_locks_alive() -> Resu
             Ok::<_, anyhow::Error>(server.get("/v1/catalog/node/web-1")?.json()?["Node"]["Address"].clone())
         };
 
-        let mut copy = launch_copy(&original, true)?;
+        let mut clone = launch_clone(&original, true)?;
 
-        await_duplicate_reports(&original, &copy, server)?;
-        ensure_fails_with(&copy, "duplicate")?;
+        await_duplicate_reports(&original, &clone, server)?;
+        ensure_fails_with(&clone, "duplicate")?;
         ensure!(
             server
                 .client()
@@ -291,7 +291,7 @@ fn copy_of_a_client_agent_is_refused_and_does_not_keep_its_locks_alive() -> Resu
         // The original leaves, so its node is vacant for a moment.
         original.signal(Signal::TERM)?;
         original.await_exit()?;
-        ensure_fails_with(&copy, "duplicate")?;
+        ensure_fails_with(&clone, "duplicate")?;
         original.relaunch()?;
         original.await_ready()?;
         acquire(&original, "lock")?;
@@ -299,22 +299,22 @@ fn copy_of_a_client_agent_is_refused_and_does_not_keep_its_locks_alive() -> Resu
 
         original.kill()?;
         await_release(server, "lock")?;
-        copy.await_ready()?;
-        wait_until("the copy to take the failed node over", TIMEOUT, || {
+        clone.await_ready()?;
+        wait_until("the clone to take the failed node over", TIMEOUT, || {
             Ok((address()? == "127.0.0.2").then_some(()))
         })
     })
 }
 
 #[test]
-fn none_of_many_copies_of_a_client_agent_keeps_its_locks_alive() -> Result<()> {
+fn none_of_many_clones_of_a_client_agent_keeps_its_locks_alive() -> Result<()> {
     with_cluster(1, |cluster| {
         let mut original = cluster.start_client_agent("web-1")?;
         acquire(&original, "lock")?;
-        let launch = |number| launch_agent_copy(&original, number, &original.node_config().retry_join);
-        let copies = (0..8).map(launch).collect::<Result<Vec<_>>>()?;
-        for copy in &copies {
-            await_log_line(copy, &["duplicate"])?;
+        let launch = |number| launch_agent_clone(&original, number, &original.node_config().retry_join);
+        let clones = (0..8).map(launch).collect::<Result<Vec<_>>>()?;
+        for clone in &clones {
+            await_log_line(clone, &["duplicate"])?;
         }
         // Two more heartbeats of the original prove that a refused process is not its restart.
         ensure_locks_stay_held(&original, "lock", Duration::from_secs(5))?;
@@ -326,16 +326,16 @@ fn none_of_many_copies_of_a_client_agent_keeps_its_locks_alive() -> Result<()> {
 }
 
 #[test]
-fn older_copy_of_a_client_agent_does_not_displace_the_original() -> Result<()> {
+fn older_clone_of_a_client_agent_does_not_displace_the_original() -> Result<()> {
     with_cluster(1, |cluster| {
         let mut original = cluster.start_client_agent("web-1")?;
-        let copy = launch_agent_copy(&original, 0, &[])?;
-        await_http(&copy)?;
+        let clone = launch_agent_clone(&original, 0, &[])?;
+        await_http(&clone)?;
         original.crash_and_restart()?;
         acquire(&original, "lock")?;
 
         let server = join_address(cluster.server(0).node_config());
-        let response = copy.put(&format!("/v1/agent/join/{server}"), "")?;
+        let response = clone.put(&format!("/v1/agent/join/{server}"), "")?;
 
         ensure!(
             response.status == 500 && response.text().contains("duplicate"),
@@ -347,12 +347,12 @@ fn older_copy_of_a_client_agent_does_not_displace_the_original() -> Result<()> {
 }
 
 #[test]
-fn copy_of_a_client_agent_does_not_keep_its_locks_alive_in_a_rebuilt_cluster() -> Result<()> {
+fn clone_of_a_client_agent_does_not_keep_its_locks_alive_in_a_rebuilt_cluster() -> Result<()> {
     with_cluster(1, |cluster| {
         let mut original = cluster.start_client_agent("web-1")?;
         acquire(&original, "lock")?;
-        let mut copy = launch_copy(&original, true)?;
-        await_duplicate_reports(&original, &copy, cluster.server(0))?;
+        let mut clone = launch_clone(&original, true)?;
+        await_duplicate_reports(&original, &clone, cluster.server(0))?;
         let server = cluster.server_mut(0);
         let snapshot = server.get("/v1/snapshot")?.body;
         server.kill()?;
@@ -360,12 +360,12 @@ fn copy_of_a_client_agent_does_not_keep_its_locks_alive_in_a_rebuilt_cluster() -
         wipe_data_dir(server)?;
         server.relaunch()?;
         server.await_ready()?;
-        ensure_fails_with(&copy, "does not have this agent's node name and ID")?;
+        ensure_fails_with(&clone, "does not have this agent's node name and ID")?;
 
         ensure!(server.put("/v1/snapshot", &snapshot)?.status == 200);
 
         await_release(server, "lock")?;
-        copy.await_ready()
+        clone.await_ready()
     })
 }
 

@@ -200,7 +200,8 @@ fn writes_that_depend_on_the_state_succeed_at_a_lagging_follower() -> Result<()>
 
         shim.set(&stalled.to_string(), true)?;
 
-        // The follower sends this write before it lags. The repeat finds no service from which to authorize it.
+        // The follower proposes this write before it notices its lag, and then retries it at the leader. The service is
+        // gone by then, so the retry cannot be authorized from it. The client must get a success nevertheless.
         put(
             &web,
             "/v1/catalog/deregister",

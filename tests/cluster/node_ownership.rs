@@ -202,7 +202,7 @@ fn agent_serves_and_syncs_a_node_that_exceeds_the_rpc_size_limit() -> Result<()>
         wait_until("a write through the client agent", TIMEOUT, || {
             Ok(agent.put("/v1/kv/a", "1")?.is_true().then_some(()))
         })?;
-        // The agent removes checks that it does not know, which requires its copy of the rows.
+        // The agent removes the checks that it does not know. To find them, it must have fetched all of its node's catalog rows.
         wait_until("the agent to remove the stray checks", TIMEOUT, || {
             let nodes = server.get("/v1/health/node/web-1?filter=CheckID%3D%3D%22stray-39%22")?;
             Ok((nodes.json()? == json!([])).then_some(()))

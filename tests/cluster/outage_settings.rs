@@ -44,7 +44,8 @@ fn hold_timeout_carries_requests_over_an_outage_but_blocking_queries_fail_in_tim
                 ("GET", "/v1/kv/k".to_owned()),
             ]
             .map(send);
-            // Two rounds of these take longer than the default hold, so the requests above have outlasted it.
+            // Blocking requests must still fail after the default hold timeout of 7 s. Two rounds of them also show
+            // that the requests in `held` wait for longer than that default.
             for _ in 0..2 {
                 let started = Instant::now();
                 let blocking = [

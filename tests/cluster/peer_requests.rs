@@ -147,7 +147,7 @@ fn served(server: &Server, peer: &TestPeer, enrolls: bool) -> Result<BTreeSet<St
 
 /// Removes the requests that the server has logged as refused for the peer `name`.
 fn remove_refused(server: &Server, name: &str, delivered: &mut BTreeSet<String>) -> Result<()> {
-    // The log is in order, so this line follows all refusals.
+    // Send a marker request and wait for its log line. All earlier refusals have then been logged too.
     let marker = format!("end-of-{}", Uuid::new_v4());
     server.get(&format!("/v1/kv/{marker}"))?;
     await_log_line(server, &[&marker])?;
@@ -209,7 +209,8 @@ fn server_of_another_datacenter_is_served_the_requests_in_the_manual() -> Result
         remove_refused(server, name, &mut delivered)?;
         ensure!(delivered == documented(4)?, "{delivered:?}");
 
-        // The streams of a datacenter's own members are closed to it, whichever datacenter and cluster it claims.
+        // A server of another datacenter must not be able to act as a member of this one, whichever datacenter and
+        // cluster it claims.
         let cluster_id = peer
             .runtime
             .block_on(peer.peers.connect_wan(&address))?

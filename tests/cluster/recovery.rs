@@ -165,7 +165,7 @@ fn copy_data_dir(cluster: &mut Cluster, number: usize) -> Result<()> {
     ensure!(
         Command::new("cp")
             .arg("-a")
-            .args([dir, &dir.with_file_name("copy")])
+            .args([dir, &dir.with_file_name("clone")])
             .status()?
             .success()
     );
@@ -173,9 +173,9 @@ fn copy_data_dir(cluster: &mut Cluster, number: usize) -> Result<()> {
     cluster.await_ready()
 }
 
-/// Copies a server's data directory, then makes the copy stale: writes until all servers know that this
-/// server has acknowledged Raft log entries that the copy lacks.
-fn make_stale_copy(cluster: &mut Cluster, number: usize) -> Result<()> {
+/// Copies a server's data directory, then makes the clone stale: writes until all servers know that this
+/// server has acknowledged Raft log entries that the clone lacks.
+fn make_stale_clone(cluster: &mut Cluster, number: usize) -> Result<()> {
     copy_data_dir(cluster, number)?;
     write(cluster, number, "later")?;
     // Heartbeats carry the log position that each server has acknowledged to the other servers. No API shows
@@ -194,13 +194,13 @@ fn make_stale_copy(cluster: &mut Cluster, number: usize) -> Result<()> {
     Ok(())
 }
 
-/// Stops a server and replaces its data directory with the copy, as when a virtual machine is restored from a
+/// Stops a server and replaces its data directory with the clone, as when a virtual machine is restored from a
 /// backup.
-fn restore_stale_copy(cluster: &mut Cluster, number: usize) -> Result<()> {
+fn restore_stale_clone(cluster: &mut Cluster, number: usize) -> Result<()> {
     cluster.server_mut(number).kill()?;
     wipe_data_dir(cluster.server(number))?;
     let dir = cluster.server(number).data_dir();
-    Ok(std::fs::rename(dir.with_file_name("copy"), dir)?)
+    Ok(std::fs::rename(dir.with_file_name("clone"), dir)?)
 }
 
 #[test]
@@ -211,8 +211,8 @@ fn server_with_stale_data_dir_is_demoted_until_caught_up() -> Result<()> {
             (cluster.others(cluster.await_leader(&[0, 1, 2])?)[0], false),
             (cluster.await_leader(&[0, 1, 2])?, true),
         ] {
-            make_stale_copy(cluster, restored)?;
-            restore_stale_copy(cluster, restored)?;
+            make_stale_clone(cluster, restored)?;
+            restore_stale_clone(cluster, restored)?;
             let others = cluster.others(restored);
             for &number in others.iter().filter(|_| restarted) {
                 cluster.server_mut(number).kill()?;
@@ -247,11 +247,11 @@ fn server_with_stale_data_dir_is_demoted_until_caught_up() -> Result<()> {
 fn stale_and_lagging_servers_wait_for_the_up_to_date_server() -> Result<()> {
     with_cluster(3, |cluster| {
         let [up_to_date, lagging, restored] = [0, 1, 2];
-        make_stale_copy(cluster, restored)?;
+        make_stale_clone(cluster, restored)?;
         cluster.server_mut(lagging).kill()?;
         write(cluster, up_to_date, "last")?;
         cluster.server_mut(up_to_date).kill()?;
-        restore_stale_copy(cluster, restored)?;
+        restore_stale_clone(cluster, restored)?;
         let [one, other] =
             [lagging, restored].map(|number| cluster.server(number).data_dir().display().to_string());
         let (_, text) = recover(&["-dry-run", &one, &other])?;
@@ -291,7 +291,7 @@ fn last_running_follower_serves_its_first_stale_read() -> Result<()> {
     })
 }
 
-/// A server restored from an old copy of its data directory, in which it is the only voter, must not elect
+/// A server restored from an old clone of its data directory, in which it is the only voter, must not elect
 /// itself. It could otherwise grant the same locks as the real leader.
 #[test]
 fn stale_single_node_data_dir_does_not_cause_split_brain() -> Result<()> {
@@ -304,7 +304,7 @@ fn stale_single_node_data_dir_does_not_cause_split_brain() -> Result<()> {
         cluster.start()?;
         await_voters(cluster, &[0, 1, 2])?;
         write(cluster, 0, "later")?;
-        restore_stale_copy(cluster, 0)?;
+        restore_stale_clone(cluster, 0)?;
         cluster.await_leader(&[1, 2])?;
 
         cluster.server_mut(0).relaunch()?;
@@ -348,9 +348,9 @@ fn first_server_waits_for_recently_joined_members() -> Result<()> {
 #[test]
 fn recovery_accepts_data_dir_known_to_be_stale() -> Result<()> {
     with_cluster(3, |cluster| {
-        make_stale_copy(cluster, 2)?;
+        make_stale_clone(cluster, 2)?;
         cluster.server_mut(0).kill()?;
-        restore_stale_copy(cluster, 2)?;
+        restore_stale_clone(cluster, 2)?;
         cluster.server_mut(1).kill()?;
         for number in [1, 2] {
             cluster.server_mut(number).relaunch()?;

@@ -70,7 +70,7 @@ fn locks_and_watches_survive(fault: fn(&mut Server) -> Result<()>) -> Result<()>
 
         let loss = runtime.block_on(async { timeout(OUTAGE, guard.lost()).await });
         ensure!(loss.is_err(), "{loss:?}");
-        // Autopilot does this once it has a replacement for the server.
+        // Deregister the failed server's node, as autopilot does once the server is replaced. The sessions must survive that.
         let node = json!({"Node": cluster.server(leader).node()}).to_string();
         ensure!(
             cluster
@@ -116,7 +116,8 @@ fn write_is_repeated_elsewhere_only_if_it_was_never_sent() -> Result<()> {
         ensure!(runtime.block_on(client.get("sent"))?.is_none());
 
         cluster.server_mut(first).kill()?;
-        // This client may not have noticed yet that its idle connection is closed.
+        // The write normally fails over. It may also go to the idle connection before the client has noticed that it is
+        // closed, and then its outcome is unknown.
         if let Err(error) = runtime.block_on(unsent.put("unsent", "")) {
             ensure!(error.is_outcome_unknown(), "{error}");
         }

@@ -249,7 +249,7 @@ pub(crate) fn with_agent_on_network(test: impl FnOnce(&Network, &Cluster) -> Res
         .cluster(3)?
         .with_hcl(FAST_PROMOTION_HCL)
         .run_test(|cluster| {
-            // The agent's first heartbeat then tells it that the cluster deduplicates writes.
+            // Start the servers before the agent. The agent then learns from its first heartbeat that it may retry writes.
             (0..AGENT).try_for_each(|number| cluster.launch(number))?;
             cluster.await_ready()?;
             let follower = cluster.server((cluster.await_leader(&SERVERS)? + 1) % SERVERS.len());
@@ -316,22 +316,25 @@ fn sessions_of_a_server_survive_six_seconds_without_a_network() -> Result<()> {
     })
 }
 
-/// With TCP's exponential backoff, a connection resumes only 3 s after the start of an outage of 1.5 s. The election follows.
+/// With TCP's exponential backoff, an outage of 1.5 s would stall a connection for 3 s, and delay the election that follows.
 #[test]
 #[ignore = "needs root to create network namespaces"]
 fn connections_between_servers_retransmit_at_a_steady_pace() -> Result<()> {
-    /// The backoff allows a ping, a loss probe and four retransmissions before the ping times out.
+    /// More packets than TCP sends with exponential backoff before a ping times out: the ping, a loss probe and four
+    /// retransmissions.
     const PACKETS_MIN: u64 = 8;
     with_agent_on_network(|network, cluster| {
         let leader = cluster.await_leader(&SERVERS)?;
         let [from, to] = [1, 2].map(|offset| (leader + offset) % SERVERS.len());
         let peer = network.host_address(to)?;
-        // The host may use BBR, under which Linux backs off until a connection has left its slow start.
+        // Select Reno. The host may use BBR, under which Linux keeps the exponential backoff until a connection has
+        // left its slow start.
         let mut use_reno = Command::new("sh");
         use_reno.args(["-c", "echo reno > /proc/sys/net/ipv4/tcp_congestion_control"]);
         ensure!(network.on_host(from, &use_reno)?.status()?.success());
 
-        // Followers exchange only pings. Each connection is dropped once it is seen, and is replaced when its ping times out.
+        // Two followers exchange only pings. Drop the packets of each connection between them, and count how many it
+        // sends. When its ping times out, the server opens a new connection, which gets the same treatment.
         let mut dropped: Vec<Flow> = Vec::new();
         wait_until("a connection that retransmits often", TIMEOUT, || {
             let is_same = |a: &Flow, b: &Flow| (a.local, a.peer) == (b.local, b.peer);

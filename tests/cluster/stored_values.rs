@@ -117,7 +117,7 @@ fn await_metric(server: &Server, name: &str, expected: usize) -> Result<()> {
     })
 }
 
-/// Checks that no server was rebuilt, and that each has intact copies of its own: it reads them after a restart, with
+/// Checks that no server was rebuilt, and that each has intact replicas of its own: it reads them after a restart, with
 /// the others down.
 fn ensure_healed(cluster: &mut Cluster, raft_ids: &[String]) -> Result<()> {
     for number in cluster.all() {
@@ -294,7 +294,7 @@ fn repairs_that_wait_for_a_paused_server_do_not_delay_other_reads() -> Result<()
 }
 
 #[test]
-fn read_of_a_corrupt_value_succeeds_with_the_copy_of_a_peer() -> Result<()> {
+fn read_of_a_corrupt_value_succeeds_with_the_replica_of_a_peer() -> Result<()> {
     with_cluster(3, |cluster| {
         let raft_ids = write_to_all(cluster)?;
         let follower = cluster.others(cluster.await_leader(&cluster.all())?)[0];
@@ -410,7 +410,7 @@ fn scrub_repairs_values_that_nobody_reads() -> Result<()> {
 }
 
 #[test]
-fn repair_waits_for_the_only_server_with_an_intact_copy() -> Result<()> {
+fn repair_waits_for_the_only_server_with_an_intact_replica() -> Result<()> {
     with_cluster(3, |cluster| {
         write_to_all(cluster)?;
         for (number, key) in [(0, 0), (1, 0), (0, 1), (1, 1), (2, 1)] {

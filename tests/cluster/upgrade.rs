@@ -62,7 +62,7 @@ fn ensure_version_2_waits(server: &Server) -> Result<()> {
 /// Kills the leader of an upgraded cluster under load through `agents`, of which the second runs the baseline.
 fn ensure_only_old_agent_fails_writes(cluster: &mut Cluster, agents: &[SocketAddr]) -> Result<()> {
     let load = Load::start("agents", agents);
-    // The agent learns the cluster version with a heartbeat, and the other servers from the log.
+    // Give the new cluster version time to spread. The agent learns it from a heartbeat, and the other servers from the log.
     cluster.await_ready()?;
     std::thread::sleep(Duration::from_secs(2));
     restart_with_binary(cluster, cluster.await_leader(&[0, 1, 2])?, None)?;

@@ -186,7 +186,7 @@ fn log_stream_ends_and_mirror_resumes_after_their_connections_vanish() -> Result
         fixture.forget_client_flows()?;
         let monitor = std::thread::spawn(|| monitor.wait());
 
-        // The mirror finds out about each of its two dead connections when it uses that connection.
+        // Allow twice the time. The mirror has two dead connections, and detects each only when it uses that connection.
         copy("2", 2 * WAITER_RESUMES)?;
         wait_until("monitor to exit", WAITER_RESUMES, || {
             Ok(monitor.is_finished().then_some(()))
@@ -246,7 +246,8 @@ fn server_closes_dead_connections_and_keeps_a_reader_that_pauses() -> Result<()>
         }
 
         fixture.network.flow_rules("add", &fixture.flows_of(&dead)?)?;
-        // The response to the blocking query is never acknowledged, which suspends the kernel's keepalive probes.
+        // Wake a blocking query on a dead connection. Its response is never acknowledged, and the kernel sends no
+        // keepalive probes while data is in flight, so the server must detect this dead connection by itself.
         ensure!(client.put("/v1/kv/watched", "")?.is_true());
         ensure!(server.get("/v1/status/leader")?.status == 429);
 
@@ -266,7 +267,8 @@ fn server_closes_dead_connections_and_keeps_a_reader_that_pauses() -> Result<()>
                 .put(&format!("/v1/kv/lock?acquire={live}&queue&wait=20s"), "")?
                 .is_true()
         );
-        // The live reader stays silent for longer than any dead one, but for less than the write timeout.
+        // Keep the live client from reading for longer than the server needs to close a dead connection, but for less
+        // than the write timeout. Its connection must survive.
         std::thread::sleep(SERVER_CLOSES.saturating_sub(paused_at.elapsed()));
         let mut list = String::new();
         paused.read_to_string(&mut list)?;
@@ -285,7 +287,8 @@ fn quiet_blocking_query_outlives_the_idle_timeout_of_a_nat() -> Result<()> {
         let mut streams = [server.send_get(&format!("/v1/kv/quiet?index={index}"))?];
         server.await_waiting_requests(1)?;
 
-        // This loop is the NAT. The client sends no keepalive probes, so only the server's packets refresh the flow.
+        // This loop simulates a NAT's idle timer. The client sends no keepalive probes, so only the server's packets
+        // reset the timer.
         let (started, mut refreshed_at, mut last) =
             (Instant::now(), Instant::now(), fixture.flows_of(&streams)?);
         while started.elapsed() < NAT_TIMEOUT + Duration::from_secs(2) {
@@ -375,7 +378,8 @@ fn blocking_query_on_a_silent_connection_keeps_its_deadline_while_other_connecti
         flows.retain(|flow| flow.peer.ip() == host && earlier.iter().all(|other| other.peer != flow.peer));
         ensure!(!flows.is_empty(), "the query has no connection of its own");
 
-        // The agent's pings need at least 5 s to find the dead connection.
+        // Drop the packets just before the response is due. The agent's pings need at least 5 s to detect the dead
+        // connection, so the query's own deadline must end it first.
         std::thread::sleep(Duration::from_secs(7).saturating_sub(sent.elapsed()));
         network.flow_rules("add", &flows)?;
         let (response, took) = std::thread::scope(|scope| {
@@ -387,7 +391,7 @@ fn blocking_query_on_a_silent_connection_keeps_its_deadline_while_other_connecti
             query.join().ok().context("the thread panicked")?
         })?;
 
-        // On a loaded machine, the server can respond before the packets are dropped.
+        // A 404 is valid too: on a loaded machine, the server can respond before the packets are dropped.
         ensure!(
             matches!(response.status, 404 | 500) && took < Duration::from_millis(11_500),
             "{} after {took:?}",
@@ -418,7 +422,8 @@ fn overdue_query_waits_behind_large_responses_on_a_slow_link() -> Result<()> {
         let _watchers = [(); WATCHERS].map(|()| watch("large", "1m"));
         server.await_waiting_requests(WATCHERS + 1)?;
 
-        // The link needs 3 s for the first window of each response.
+        // Slow the link down, so that it needs 3 s for the first flow-control window of all the large responses. The
+        // response to the quiet query is queued behind them, and arrives after its deadline.
         fixture.network.limit_rate(CLIENT, 4000)?;
         std::thread::sleep(Duration::from_secs(7).saturating_sub(sent.elapsed()));
         ensure!(server.put("/v1/kv/large", vec![b'x'; 60_000])?.is_true());

@@ -577,8 +577,8 @@ fn streams_whose_key_and_query_spell_the_same_text_get_their_own_events() -> Res
     })
 }
 
-/// Has a follower forward a stream while it lags, and expects the stream to end when the leadership moves. `successor` selects
-/// the next leader by its distance from the current one, where 1 is that follower.
+/// Opens an event stream at a lagging follower, which forwards it to the leader. Expects the stream to end when the
+/// leadership moves. `successor` is the next leader's number relative to the current leader's, where 1 is that follower.
 fn expect_forwarded_stream_to_end_under_another_leader(successor: usize) -> Result<()> {
     with_stallable_disks(Cluster::new(3, 3)?, |shim, cluster| {
         let leader = cluster.await_leader(&SERVERS)?;
@@ -615,7 +615,8 @@ fn stream_that_a_lagging_follower_has_forwarded_ends_when_that_follower_leads() 
     expect_forwarded_stream_to_end_under_another_leader(1)
 }
 
-/// A stale stream is served from the lagging server's own state, and would miss every change until the disk recovers.
+/// A server serves a stale stream from its own state. If the stream stayed open while that server's disk is stalled,
+/// the client would miss every change until the disk recovers.
 #[test]
 fn stream_ends_when_its_client_agent_leaves_a_lagging_server() -> Result<()> {
     with_stallable_disks(Cluster::new(3, 3)?, |shim, cluster| {

@@ -337,7 +337,8 @@ fn point_in_time_restore_works_by_index_and_by_time() -> Result<()> {
     for n in 0..8 {
         let color = format!("color-{n}");
         let index = write_logged(&server, &dir, &color)?;
-        // The server rounds the time of an entry up to the next millisecond, and the entry can reach the file before then.
+        // The server rounds an entry's time up to the next millisecond. Wait for that millisecond, or a restore to the
+        // current time could exclude the entry that was just logged.
         let logged_ms = unix_time_ms()?;
         wait_until("the next millisecond to begin", TIMEOUT, || {
             Ok((unix_time_ms()? > logged_ms).then_some(()))

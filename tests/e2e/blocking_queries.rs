@@ -265,7 +265,8 @@ fn query_on_empty_prefix_wakes_on_other_writes() -> Result<()> {
     Ok(())
 }
 
-/// No load on the machine can shorten a delay, so this bounds only the fastest response to the younger watcher.
+/// Checks only a lower bound on the younger watcher's delay, because load on the machine can lengthen a delay but never
+/// shorten it.
 #[test]
 fn oldest_watcher_of_a_released_or_deleted_lock_gets_a_head_start() -> Result<()> {
     if lictor_tests::is_consul()? {

@@ -266,7 +266,8 @@ async fn guard_says_why_its_lock_was_lost(
     assert_eq!(lose("a", |_| ApiRequest::delete("kv/a")).await?, Loss::KeyDeleted);
     let release = |guard: &Guard| ApiRequest::put("kv/b", "").with("release", guard.session_id());
     assert_eq!(lose("b", release).await?, Loss::Released);
-    // The guard waits only briefly for the cause, which a loaded machine can exceed.
+    // The guard waits only briefly for the reason why its session has ended, and can miss it on a loaded machine. So
+    // try up to four times.
     for key in ["c", "d", "e", "f"] {
         let loss = lose(key, |guard| {
             ApiRequest::put(&format!("session/destroy/{}", guard.session_id()), "")
@@ -321,7 +322,8 @@ async fn dropped_guard_and_cancelled_wait_leave_nothing_behind(
     drop(guard);
 
     assert_eq!(lost.await, Loss::Released);
-    // The cancelled wait may not have learnt its session's ID yet. That session expires.
+    // Wait only for the guard's session to be destroyed. The cancelled wait may not have received its session's ID yet.
+    // It then cannot destroy that session, which expires later.
     let count = |sessions: &[Value]| sessions.iter().filter(|session| session["ID"] == id).count();
     await_list_len(client, "session/list", count, 0).await?;
     ensure!(

@@ -85,7 +85,7 @@ fn export_warns_about_ttls_and_detailed_get_shows_them() -> Result<()> {
 fn session_commands_take_a_unique_prefix_and_fail_without_one() -> Result<()> {
     with_server("", |server| {
         let cli = Cli::lictor(server)?;
-        // Two of 17 IDs start with the same hexadecimal digit.
+        // Among 17 session IDs, at least two start with the same hexadecimal digit, which makes that digit an ambiguous prefix.
         let mut ids = (0..17)
             .map(|_| server.create_session(r#"{"TTL": "1h"}"#))
             .collect::<Result<Vec<_>>>()?;

@@ -81,7 +81,7 @@ fn change_list_is_full_after_a_policy_changes_the_readable_keys() -> Result<()> 
             let widened = waiting.join().ok().context("the thread panicked")??;
             assert_eq!(full_list(&widened)?, ["app/a", "app/b"], "{list} {parameter}");
 
-            // This change comes between two requests.
+            // This time, change the policy while no query is waiting. The next request must notice the change too.
             fixture.allow(&["app/a"])?;
             let narrowed = fixture.get(&next(&widened)?)?;
             assert_eq!(full_list(&narrowed)?, ["app/a"], "{list} {parameter}");
@@ -108,7 +108,7 @@ fn stream_sends_a_full_list_after_a_policy_changes_the_readable_keys() -> Result
             "GET {list}&token={} HTTP/1.0\r\nAccept: text/event-stream\r\n\r\n",
             fixture.token
         )?;
-        // Comments keep a quiet stream alive, so the number of lines bounds the wait.
+        // A quiet stream keeps sending SSE comments, so a read would never time out. Limit the number of lines instead.
         let mut lines = BufReader::new(stream).lines().take(40).map_while(Result::ok);
         let mut next_keys = || {
             let data = lines

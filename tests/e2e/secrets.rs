@@ -44,7 +44,7 @@ fn use_secrets_in_requests(acl: &mut AclServer) -> Result<()> {
             let txn = json!([{"KV": {"Verb": verb, "Key": "app/k", "Value": MARKER_BASE64, "Index": 1}}]);
             acl.request(token, "PUT", "/v1/txn", &txn.to_string())?;
         }
-        // The first is a duplicate, and the second is no UUID.
+        // Provoke two errors that might quote the secret: the first secret is already in use, and the second is not a UUID.
         for secret in [TOKEN, &value] {
             acl.request(
                 token,
@@ -83,7 +83,8 @@ fn use_secrets_in_checks(acl: &mut AclServer) -> Result<()> {
             Ok((checks[name]["Output"] != "").then_some(()))
         })?;
     }
-    // The ending of a session records the output of the check that caused it.
+    // When a check invalidates a session, the record of that session includes the check's output. The URL's query must
+    // not leak there.
     let url = format!("http://{closed}/health?token={MARKER}-query");
     let check = json!({"Name": "query", "HTTP": url, "Interval": "3s", "Status": "passing", "FailuresBeforeCritical": 2});
     acl.admin_request("PUT", "/v1/agent/check/register", &check)?;
@@ -92,7 +93,7 @@ fn use_secrets_in_checks(acl: &mut AclServer) -> Result<()> {
         let endings = acl.admin_request("GET", "/v1/session/ended", &Value::Null)?;
         Ok(endings.to_string().contains("/health").then_some(()))
     })?;
-    // As in Consul, the check's own output has the whole URL.
+    // Remove the check before the search for secrets. As in Consul, the check's own output contains the whole URL.
     acl.admin_request("PUT", "/v1/agent/check/deregister/query", &Value::Null)
         .map(drop)
 }

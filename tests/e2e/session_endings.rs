@@ -475,7 +475,7 @@ fn expiry_during_a_stall_names_the_stall() -> Result<()> {
     let id = server.create_session(r#"{"TTL": "3s"}"#)?;
 
     server.pause()?;
-    // The duration of the fault: the session's lifetime, and enough to count as a stall.
+    // Keep the server paused until the session has expired, and for long enough that the server reports the pause as a stall.
     std::thread::sleep(Duration::from_secs(9));
     server.signal(rustix::process::Signal::CONT)?;
 

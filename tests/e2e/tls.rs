@@ -287,7 +287,7 @@ fn tls_ecdh_curves_restricts_the_key_exchange() -> Result<()> {
         .negotiated_key_exchange_group()
         .map(rustls::crypto::SupportedKxGroup::name);
     assert_eq!(group, Some(rustls::NamedGroup::secp384r1));
-    // Connections between agents cannot obey this list, so the agent must not start with it.
+    // Connections between agents need X25519. If a list without it applies to them, the agent must refuse to start.
     let output = lictor_tests::run_binary(&[
         "agent",
         "-dev",

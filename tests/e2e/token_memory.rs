@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use crate::acl::AclServer;
 
 const TOKENS: u64 = 3000;
-/// Far above the target, because the Raft log and the allocator add to the process's memory. A copy of the policy's rules
-/// for each token takes 18 kB.
+/// The limit on memory per token. It is generous, because the Raft log and the allocator add to the process's memory.
+/// It still catches the bug: compiling the policy's rules separately for each token takes 18 kB.
 const TOKEN_MAX_BYTES: u64 = 6000;
 
 #[test]

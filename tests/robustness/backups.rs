@@ -1,8 +1,8 @@
 //! Runs snapshot agents through an epoch, and then restores their backups to random times and indexes.
 //!
-//! Each restored state joins the history as a linearizable read. For a time, that read lasts for the resolution before
-//! it. For an index, it lasts as long as the write with that index. Only a few times are restored, so the time of every record
-//! in the logs is also compared with the writes.
+//! Each restored state is added to the history as a linearizable read. For a restore to a time, the read ends at that
+//! time, and starts one backup resolution earlier. For a restore to an index, it spans the write with that index. Only
+//! a few times are restored, so the time of every record in the logs is also compared with the writes.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
@@ -123,7 +123,7 @@ impl SnapshotAgent {
         let healthy = history.health[self.endpoint].healthy.windows(2);
         let faults: Vec<_> = healthy.map(|pair| pair[0].end..pair[1].start).collect();
         drop(history);
-        // A step of the clock adds to the resolution.
+        // Backups use the system's clock, so widen the tolerance by any jump of that clock during the epoch.
         let tolerance = ROUNDING + epoch.clock_step();
         self.check_times(epoch, &writes, tolerance)?;
         let in_faults = faults
@@ -175,8 +175,8 @@ impl SnapshotAgent {
         Ok(())
     }
 
-    /// Checks that no marker precedes a write that was acknowledged before its time, and that no entry has a time before its
-    /// write was sent.
+    /// Checks the timestamps in the backup logs against the clients' writes. A marker states that the log is complete up to its
+    /// time, so no later entry may have been acknowledged before then. An entry's time must not precede the sending of its write.
     fn check_times(&self, epoch: &Epoch, writes: &[IndexedWrite], tolerance: Time) -> Result<()> {
         let start = Time::try_from(epoch.system_time(0).duration_since(UNIX_EPOCH)?.as_micros())?;
         for file in std::fs::read_dir(self.dir.path())? {

@@ -261,7 +261,7 @@ impl<'a> Checker<'a> {
         read.cursor == Cursor::Index && restores().any(|it| it.is_foreign) && !was_waiting && !is_newer
     }
 
-    /// A watcher at a healthy endpoint does not keep waiting with an outdated copy.
+    /// A watcher at a healthy endpoint does not keep waiting with an outdated cache.
     fn check_woken(&mut self, read: &Read) {
         let window = self.history.last_delivery(read.endpoint, read.received);
         let window = window.filter(|window| window.start >= read.waiting_since);
@@ -296,9 +296,9 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// A watcher without `?stale` stops waiting at a server that has no leader. A client agent that can reach
-    /// another server may keep the watcher waiting instead, but not with an outdated copy. So may an endpoint of `dc2`.
-    /// If its link is cut, all watchers stop waiting.
+    /// Checks that a watcher without `?stale` stops waiting at a server that has no leader. A client agent or an agent
+    /// of `dc2` may reach another server and keep the watcher waiting, but only while the watcher's data is current. If
+    /// the link between the datacenters is cut, even the stale watchers in `dc2` must stop waiting.
     fn check_cut_off(&mut self, read: &Read) {
         for cut_off in self
             .history

@@ -125,7 +125,7 @@ fn hold_lock(epoch: &Epoch, rng: &mut Rng, endpoints: &Range<usize>) -> Option<H
         let response = client.put(&in_dc1(endpoint, target), body).ok();
         (sent..epoch.now(), response)
     };
-    // A session from `dc2` names no node, so it belongs to none.
+    // The request has no `Node`, so a session that is created from `dc2` is nodeless, and only its TTL ends it.
     let settings = json!({"TTL": format!("{SESSION_TTL}us"), "LockDelay": "0s", "NodeChecks": []});
     let (created, response) = put(rng, "/v1/session/create", &settings.to_string());
     let session = SessionId::parse(response?.json().ok()?["ID"].as_str()?)?;

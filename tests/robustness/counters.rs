@@ -1,7 +1,7 @@
 //! Counters that reveal a write that is applied twice, and the check that a fault of one server or link fails no request elsewhere.
 //!
-//! Each counter has a single client. Its check-and-set can therefore fail only if the first attempt has succeeded. Its value
-//! can go back only if an earlier write is applied again.
+//! Each counter has a single client. A check-and-set can therefore fail only if it was retried after its first attempt
+//! had succeeded. A counter can go back only if an earlier write is applied again.
 
 use std::ops::Range;
 
@@ -83,7 +83,8 @@ fn increment(client: &mut Client, endpoint: usize, target: &str, count: u64) -> 
             String::from_utf8_lossy(&found)
         )));
     }
-    // A late duplicate of a check-and-set has no effect, so only a plain write reveals one.
+    // Make every fourth write unconditional. A late duplicate of a check-and-set has no effect, so only a plain write
+    // would reveal that duplicates are applied.
     let cas = if count.is_multiple_of(4) {
         String::new()
     } else {
@@ -129,7 +130,7 @@ pub(crate) fn failed_requests(history: &History) -> Vec<String> {
         .chain(of_reads)
         .filter_map(|(endpoint, during, error)| {
             let fault = history.single_faults.iter().find(|fault| {
-                // An older request may have suffered from the previous fault.
+                // Skip a request that started well before this fault, because the previous fault may have made it fail.
                 let is_recent = during.start + DELIVERY_TIME >= fault.during.start;
                 !fault.affected.contains(&endpoint) && is_recent && fault.during.contains(&during.end)
             })?;

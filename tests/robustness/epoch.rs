@@ -38,7 +38,7 @@ pub(crate) struct Epoch {
     /// Suspends each watcher after its next response or event.
     pub(crate) suspend_watchers: AtomicBool,
     /// For each endpoint that forwards its requests, the time until which dropped packets may still delay some of its
-    /// connections. Its probes use another connection than its watchers, so they do not measure that.
+    /// connections. The test's health probes cannot measure that delay, because they use another connection than the watchers.
     pub(crate) delayed_until: [AtomicU64; ENDPOINTS.end],
     pub(crate) locks: Locks,
     pub(crate) stop_clients: AtomicBool,
@@ -88,7 +88,7 @@ impl Epoch {
             let difference = SystemTime::now().duration_since(self.system_time(self.now()));
             difference.unwrap_or_else(|error| error.duration())
         };
-        // This thread may be preempted between its reads of the two clocks.
+        // Take the smallest of three measurements, because this thread may be preempted between its reads of the two clocks.
         let step = (0..3).map(measure).min().unwrap_or_default();
         Time::try_from(step.as_micros()).unwrap_or(SECOND)
     }
@@ -246,7 +246,7 @@ impl Epoch {
         )
     }
 
-    /// Sends the read that `read` describes, and records it. `view` is the client's copy of the keys that the
+    /// Sends the read that `read` describes, and records it. `view` is the client's cache of the keys that the
     /// read covers. Returns the completed record if the read succeeded.
     pub(crate) fn read(&self, client: &mut Client, mut read: Read, view: View) -> Option<Read> {
         read.sent = self.now();

@@ -223,7 +223,7 @@ impl Injector<'_> {
     /// Injects a fault that only the clients in `dc2` may notice.
     fn disturb_dc2(&mut self, fault: Fault, short: Time) -> Result<()> {
         let (epoch, start, origin) = (self.epoch, self.epoch.now(), self.rng.pick(REMOTE_SERVERS));
-        // This may outlast the 4 seconds after which new requests fail.
+        // A short cut may or may not last for the 4 seconds after which new requests to the other datacenter fail.
         let hold = |_: &mut Self| {
             epoch.pace(500 * MS + 2 * short);
             Ok(())
@@ -245,7 +245,8 @@ impl Injector<'_> {
             }
             Fault::CutOriginServer => {
                 self.while_dropping(&links_between(origin..origin + 1, &SERVERS), hold)?;
-                // The client agent keeps using a server that responds, even with errors.
+                // Requests may fail at the client agent too. It stays with a server that responds, even if all
+                // responses are errors.
                 vec![origin, REMOTE_AGENT]
             }
             _ => {
@@ -269,7 +270,7 @@ impl Injector<'_> {
     }
 
     fn record_single_fault(&self, affected: Vec<usize>, start: Time) {
-        // The next fault starts later than this.
+        // Include the time that the fault's effects need to arrive. The next fault starts only after that.
         let during = start..self.epoch.now() + DELIVERY_TIME;
         self.epoch
             .history()
@@ -277,7 +278,7 @@ impl Injector<'_> {
             .push(SingleFault { affected, during });
     }
 
-    /// Holds a fault for so long that the watchers at `endpoints` must be notified.
+    /// Keeps the current fault in place until the watchers at `endpoints` must have got an error, and records that period.
     fn cut_off(&self, endpoints: Vec<usize>, is_link_cut: bool) -> Result<()> {
         let start = self.epoch.now();
         self.epoch.pace(LONG_FAULT);
@@ -293,7 +294,7 @@ impl Injector<'_> {
 
     fn vanish_connections(&mut self, server: usize) -> Result<()> {
         let (epoch, locks) = (self.epoch, &self.epoch.locks);
-        // A session that a restore has brought back may hold the previous lock for a long time.
+        // Switch to a new lock. An earlier restore may have brought back a session that holds the previous lock for a long time.
         let lock = locks.current.fetch_add(1, Ordering::Relaxed) + 1;
         locks.is_pinned.store(true, Ordering::Relaxed);
         let result = wait_until("a job to start", RECOVERY_TIMEOUT, || {
@@ -307,7 +308,8 @@ impl Injector<'_> {
             for &host in hosts {
                 flows.extend(self.network.flows(host)?);
             }
-            // The test's own clients have no keepalive, and their timeouts would hide a missed deadline.
+            // Spare the connections of the test's own clients. They have no TCP keepalive, so they would only time out,
+            // and that would hide whether an agent has missed a deadline.
             flows.retain(|flow| {
                 epoch
                     .endpoints

@@ -90,13 +90,14 @@ async fn contend(epoch: &Epoch, addresses: String, pauses: bool, mut rng: Rng) -
     });
     while !epoch.stop_clients.load(Ordering::Relaxed) {
         let requested = epoch.now();
-        // Faults cause errors, after which the next attempt starts from the beginning.
+        // Ignore errors, which the injected faults cause. The next iteration starts again with a new session.
         if let Ok(Some(guard)) = lock
             .try_acquire(Duration::from_micros(rng.below(3 * SECOND)))
             .await
         {
             let duration = Duration::from_micros(rng.below(if pauses { SECOND } else { 4 * SECOND }));
-            // The work ends only while the cluster is reachable. A client that is cut off thus depends on its guard to stop.
+            // The work does not finish while the cluster is unreachable. A client that is cut off thus stops only if
+            // its guard reports the loss, which is what this test checks.
             let finished = async {
                 sleep(duration).await;
                 while client.get("guard-probe").await.is_err() && !epoch.stop_clients.load(Ordering::Relaxed)
@@ -137,7 +138,8 @@ async fn work(epoch: &Epoch, guard: &Guard, requested: Time, finished: impl Futu
         history.guards.len() - 1
     };
     let mut finished = std::pin::pin!(finished);
-    // The time is read before the guard, so that a stall of this thread does not extend the period.
+    // Read the time before checking the guard. If this thread stalled between the two in the other order, it would
+    // record the lock as held at a time after its loss.
     while let now = epoch.now()
         && guard.is_held()
     {

@@ -83,7 +83,7 @@ impl fmt::Debug for Row {
     }
 }
 
-/// A client's copy of the keys that it reads. `None` stands for a missing key.
+/// A client's cache of the keys that it reads. `None` stands for a missing key.
 pub(crate) type View = BTreeMap<Key, Option<Row>>;
 
 /// The way in which a read names the data that its client has already seen.
@@ -115,9 +115,9 @@ pub(crate) struct Read {
     /// The time of the stream's previous event, or else `sent`.
     pub(crate) waiting_since: Time,
     pub(crate) received: Time,
-    /// The client's copy while it waited.
+    /// The client's cache while it waited.
     pub(crate) held: View,
-    /// The client's copy after the response. It is empty if the request failed.
+    /// The client's cache after the response. It is empty if the request failed.
     pub(crate) view: View,
     pub(crate) index: Option<u64>,
     /// `X-Lictor-Position`, or the ID of an event.

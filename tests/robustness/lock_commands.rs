@@ -111,14 +111,14 @@ fn run_command(epoch: &Epoch, network: &Network, host: usize, rng: &mut Rng) -> 
             epoch.count("remote job");
         }
     }
-    // This closes the job's input first.
+    // `wait` first closes the job's standard input, which makes the job exit.
     child.wait()?;
     Ok(())
 }
 
 /// Waits until the job has printed `len_bytes`, and returns `true`. Returns `false` if the command exits or `is_over` holds.
 fn await_output(child: &mut Child, len_bytes: u64, is_over: impl Fn() -> bool) -> Result<bool> {
-    // `Child::try_wait` leaves the input open.
+    // Unlike `wait`, `try_wait` does not close the job's standard input, so the job keeps running.
     while child.try_wait()?.is_none() && !is_over() {
         if printed_bytes(child)? >= len_bytes {
             return Ok(true);
@@ -136,9 +136,10 @@ fn printed_bytes(child: &Child) -> Result<u64> {
 
 /// Returns evidence of jobs that overlap without a cause, or that outlive their lock for longer than [`STOP_TIME`] and `slack`.
 ///
-/// Only a restore and the deletion of its key take a lock away without a lock-delay. They excuse an overlap, but not a long one.
+/// A snapshot restore and the deletion of the lock's key free the lock without a lock-delay. Jobs may then overlap, but
+/// only until the old job has had time to stop.
 pub(crate) fn check(history: &History, slack: Time) -> Vec<String> {
-    // A stall that the probes of all servers see is one of the machine, or of this process.
+    // If all servers seem to stall at once, the machine or this test process has stalled. Do not count that time against the job.
     let is_too_long = |during: Range<Time>| {
         let stalled = SERVERS
             .map(|endpoint| history.stalled(endpoint, &during))

@@ -1,4 +1,4 @@
-//! Clients that keep a copy of some keys up to date, in every form that the API offers.
+//! Clients that keep a cache of some keys up to date, in every form that the API offers.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::sync::atomic::Ordering;
@@ -147,7 +147,8 @@ impl<'a> Watcher<'a> {
                 }
                 _ => read.cursor = Cursor::None,
             }
-            // A connection that idles during a query elsewhere may lose its process, and would fail under a later fault.
+            // Open a new connection when the watcher changes endpoints. An old idle connection may lead to a process
+            // that has been killed since, and its failure would be blamed on a later fault.
             if std::mem::replace(&mut connected_to, read.endpoint) != read.endpoint {
                 client = self.epoch.client(read.endpoint);
             }

@@ -263,10 +263,6 @@ impl Policy {
 
     /// Parses legacy rules (before Consul 1.4), in which every name is a prefix. Formatting the result
     /// produces current syntax.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::parse`].
     pub fn parse_legacy(text: &str) -> Result<Self, RulesError> {
         let mut policy = Self::parse(text)?;
         for rule in &mut policy.rules {

@@ -725,10 +725,6 @@ impl Shared {
     }
 
     /// Runs file I/O on tokio's blocking thread pool.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Disk`] if the I/O fails.
     pub(crate) async fn with_store(
         &self,
         work: impl FnOnce(&Store) -> io::Result<()> + Send + 'static,
@@ -739,10 +735,6 @@ impl Shared {
     }
 
     /// Deletes the state files of a service and its checks.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Disk`] if a file cannot be deleted.
     pub(crate) async fn delete_service_files(&self, id: String, checks: Vec<String>) -> Result<(), Error> {
         self.with_store(move |store| {
             store.remove_service(&id)?;

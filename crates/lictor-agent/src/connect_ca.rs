@@ -44,10 +44,6 @@ pub struct CertificateAuthority {
 impl CertificateAuthority {
     /// Loads the CA from the data directory, or generates and persists a new one. Without a data directory,
     /// the CA exists only in memory.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if `ca.json` cannot be read or written, or is corrupt.
     pub fn open(data_dir: Option<&Path>) -> io::Result<Self> {
         let Some(data_dir) = data_dir else {
             return Self::generate();

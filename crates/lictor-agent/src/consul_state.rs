@@ -90,10 +90,6 @@ pub fn node_id(data_dir: &Path) -> Option<String> {
 }
 
 /// Returns Consul's LAN encryption keys in base64, primary key first. The list is empty if Consul had no keyring.
-///
-/// # Errors
-///
-/// Returns an error if the keyring file exists but cannot be read or parsed.
 pub fn keyring(data_dir: &Path) -> io::Result<Vec<String>> {
     match read_json(&data_dir.join("serf/local.keyring")) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),

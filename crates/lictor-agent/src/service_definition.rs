@@ -309,10 +309,6 @@ impl DefinitionError {
 
 impl ServiceDefinition {
     /// Parses the body of a service registration request and fills in defaults.
-    ///
-    /// # Errors
-    ///
-    /// Returns a [`DefinitionError`] if the JSON cannot be decoded or the definition is invalid.
     pub fn from_json(value: Value) -> Result<Self, DefinitionError> {
         let service = Self::decode(value, false)?;
         if is_wildcard_address(&service.address) {
@@ -322,10 +318,6 @@ impl ServiceDefinition {
     }
 
     /// Parses a `service` block of a configuration file. Unlike the API, files may use a wildcard address.
-    ///
-    /// # Errors
-    ///
-    /// Returns a [`DefinitionError`] if the JSON cannot be decoded or the definition is invalid.
     pub fn from_file(value: Value) -> Result<Self, DefinitionError> {
         Self::decode(value, true)
     }
@@ -381,10 +373,6 @@ impl ServiceDefinition {
     }
 
     /// Validates the service and its checks, and fills in their default IDs and names.
-    ///
-    /// # Errors
-    ///
-    /// Returns the first [`InvalidDefinition`] found.
     fn normalize(&mut self) -> Result<(), InvalidDefinition> {
         if self.name.is_empty() {
             return Err(InvalidDefinition::NoServiceName);
@@ -525,10 +513,6 @@ pub enum MetaError {
 
 /// Validates metadata against Consul's rules: at most 64 entries, keys of up to 128 bytes, and values of up
 /// to 512 bytes.
-///
-/// # Errors
-///
-/// Returns the first violation.
 pub fn validate_meta(meta: &BTreeMap<String, String>) -> Result<(), MetaError> {
     if meta.len() > 64 {
         return Err(MetaError::TooManyPairs);
@@ -573,10 +557,6 @@ fn weights(value: Value) -> Result<(i64, i64), DecodeError> {
 
 impl CheckDefinition {
     /// Parses the body of a check registration request and fills in defaults.
-    ///
-    /// # Errors
-    ///
-    /// Returns a [`DefinitionError`] if the JSON cannot be decoded or the definition is invalid.
     pub fn from_json(value: Value) -> Result<Self, DefinitionError> {
         let check = Self::decode_standalone(value, false)?;
         if check.name.is_empty() {
@@ -587,10 +567,6 @@ impl CheckDefinition {
 
     /// Parses a `check` block of a configuration file. Unlike the API, files may omit the name if they set an
     /// ID.
-    ///
-    /// # Errors
-    ///
-    /// Returns a [`DefinitionError`] if the JSON cannot be decoded or the definition is invalid.
     pub fn from_file(value: Value) -> Result<Self, DefinitionError> {
         Self::decode_standalone(value, true)
     }

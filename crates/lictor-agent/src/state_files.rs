@@ -59,10 +59,6 @@ impl From<&LocalCheck> for StoredCheck {
 
 impl Store {
     /// Opens the store under `data_dir`, creating its directories if necessary.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a directory cannot be created.
     pub(crate) fn open(data_dir: Option<&Path>) -> io::Result<Self> {
         Self::open_at(data_dir.map(|data_dir| data_dir.join("agent")))
     }
@@ -105,19 +101,11 @@ impl Store {
     }
 
     /// Persists a service. Its checks are persisted separately.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file cannot be written.
     pub(crate) fn save_service(&self, service: &ServiceDefinition) -> io::Result<()> {
         self.save("services", &service.id, service)
     }
 
     /// Persists a check and its status.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file cannot be written.
     pub(crate) fn save_check(&self, check: &StoredCheck) -> io::Result<()> {
         self.save("checks", &check.definition.id, check)
     }
@@ -129,29 +117,17 @@ impl Store {
     }
 
     /// Deletes a service's file.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file exists and cannot be deleted, or if the directory cannot be fsynced.
     pub(crate) fn remove_service(&self, id: &str) -> io::Result<()> {
         self.remove("services", id)
     }
 
     /// Deletes a check's file.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file exists and cannot be deleted, or if the directory cannot be fsynced.
     pub(crate) fn remove_check(&self, id: &str) -> io::Result<()> {
         self.remove("checks", id)
     }
 
     /// Writes the current time to the `alive` file. After a restart, TTL checks count their TTL from this
     /// time.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file cannot be written.
     pub(crate) fn save_ttl_timestamp(&self) -> io::Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
         let now = SystemTime::now()

@@ -36,7 +36,7 @@ pub enum TokenKind {
     AgentRecovery,
     /// Used to register services and checks from configuration files that do not specify a token.
     ConfigFileServiceRegistration,
-    /// Used by the leader of a secondary datacenter to copy the ACLs of the primary.
+    /// Used by the leader of a secondary datacenter to replicate the ACLs of the primary.
     Replication,
     /// Used for DNS queries. If it is not set, the default token is used.
     Dns,
@@ -70,10 +70,6 @@ pub struct Tokens {
 
 impl Tokens {
     /// Loads the configured tokens. Persisted tokens override them.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the token file cannot be read or parsed.
     pub(crate) fn open(configured: TokenMap, file: Option<PathBuf>) -> io::Result<Self> {
         let tokens = Self {
             current: Mutex::default(),

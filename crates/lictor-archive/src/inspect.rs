@@ -44,10 +44,6 @@ pub struct SnapshotStats {
 
 /// Verifies the checksums of a snapshot file and returns statistics about its contents, without keeping the
 /// rows in memory.
-///
-/// # Errors
-///
-/// Returns an [`ArchiveError`] if the file is unreadable or corrupt.
 pub fn inspect(source: impl Read, keys: Option<&KvBreakdownOptions>) -> Result<SnapshotStats, ArchiveError> {
     let mut counts = StatsCollector {
         kv_options: keys,

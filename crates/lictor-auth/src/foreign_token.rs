@@ -5,10 +5,11 @@ use lictor_node::NodeReader;
 
 use crate::secret_comparison::Secret;
 
-/// Returns whether `secret` must not leave this datacenter, because it belongs to a local token or is this agent's recovery
-/// token. A request with such a token is anonymous in another datacenter. A token that this datacenter does not know may leave.
+/// Returns whether `secret` must not be sent to another datacenter, because it belongs to a local token or is this
+/// agent's recovery token. The request is then forwarded without a token, and runs as anonymous.
 ///
-/// A client agent knows no local tokens, so its server checks again.
+/// A secret that this datacenter does not know may be sent. A client agent cannot recognize local tokens, so its server
+/// checks again.
 pub async fn stays_in_datacenter(node: &NodeReader, agent_tokens: &Tokens, secret: &str) -> bool {
     let recovery = agent_tokens.get(TokenKind::AgentRecovery);
     !recovery.is_empty() && Secret::from(recovery) == Secret::from(secret.to_owned())

@@ -50,10 +50,6 @@ enum Config {
 
 impl Authenticator {
     /// Parses the configuration of an auth method.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the configuration is invalid.
     pub fn read(row: &AclAuthMethodRow) -> Result<Self, ConfigError> {
         let config = Object::new(serde_json::from_str(&row.config).unwrap_or_default(), "Config")?;
         let config = match row.r#type.as_str() {

@@ -23,9 +23,10 @@ use crate::token_cache::{RulesDigest, TokenCache};
 
 /// The number of calls of [`TokenResolver::expire`] after which a server drops an unused token.
 const SERVER_UNUSED_MAX: u32 = 1;
-/// The same for a client agent, which needs a round trip to resolve the token again.
+/// Like [`SERVER_UNUSED_MAX`], for a client agent. It is higher, because resolving the token again takes a round trip.
 const CLIENT_UNUSED_MAX: u32 = 6;
-/// The number of recently used tokens that a client agent keeps regardless, for `acl.down_policy`. Consul's cache has this size.
+/// A client agent keeps this many tokens even if they are unused, so that `acl.down_policy` can use them while no
+/// server is reachable. Consul's cache has the same size.
 const CLIENT_KEPT_MIN: usize = 1024;
 
 /// Resolves the tokens of all requests to one agent. It is shared by all threads.
@@ -95,9 +96,9 @@ impl TokenResolver {
         !self.node.is_client() && self.node.acl_primary().is_none()
     }
 
-    /// Fails in a secondary datacenter, until `state` has a copy of the primary's ACLs.
+    /// Fails in a secondary datacenter until the primary's ACLs have been replicated into `state` for the first time.
     pub(crate) fn check_replicated(&self, state: &State) -> Result<(), TokenError> {
-        let primary = self.node.uncopied_primary(state);
+        let primary = self.node.unreplicated_primary(state);
         primary.map_or(Ok(()), |primary| {
             Err(TokenError::NotReplicated(primary.to_owned()))
         })
@@ -244,9 +245,9 @@ impl TokenResolver {
         if !granted.acl_enabled {
             return Err(TokenError::DisabledOnServers);
         }
-        if !granted.uncopied_primary.is_empty() {
+        if !granted.unreplicated_primary.is_empty() {
             self.token_cache.write().remove(&secret);
-            return Err(TokenError::NotReplicated(granted.uncopied_primary));
+            return Err(TokenError::NotReplicated(granted.unreplicated_primary));
         }
         let token = granted.token.filter(|token| !is_expired(token));
         if token.is_none() && secret.as_str() != ANONYMOUS_SECRET {
@@ -257,10 +258,11 @@ impl TokenResolver {
             return Err(TokenError::NotFound);
         }
         let compiled = self.compile(&token.clone().unwrap_or_default(), &granted.policies)?;
-        // Keep only the fields that requests need. The IDs are slices of the response, and would keep its policies in memory.
+        // Keep only the fields that requests need. The token's IDs are slices of the server's response, and would keep
+        // the whole response in memory, including the policies.
         let token = token.map(|token| AclTokenRow {
             accessor: Bytes::copy_from_slice(&token.accessor),
-            // The server omits the secret, but the anonymous token is recognized by it.
+            // The server's response omits the secret. Fill it in, because the anonymous token is recognized by its secret.
             secret: secret.as_str().to_owned(),
             description: token.description,
             expires_ns: token.expires_ns,
@@ -320,8 +322,8 @@ impl TokenResolver {
     }
 }
 
-/// Identifies the rules of `source` by their content. A policy's modify index would not, because a snapshot restore can
-/// bring the same index with other rules.
+/// Hashes the rules of `source`, for use as a cache key. A policy's modify index would not do, because after a snapshot
+/// restore the same index can stand for other rules.
 fn digest(source: RuleSource<'_>) -> RulesDigest {
     let (kind, text) = match (source, source.template()) {
         (RuleSource::Policy(policy), _) => (0, &*policy.rules),

@@ -21,7 +21,7 @@ pub enum TokenError {
         "ACL system must be bootstrapped before making any requests that require authorization: ACL not found"
     )]
     NotBootstrapped,
-    /// This is a secondary datacenter that has no copy of the named primary's ACLs yet.
+    /// This is a secondary datacenter that has not yet replicated the ACLs of its primary. Holds the primary's name.
     #[error(
         "Permission denied: this datacenter has not copied the ACLs of its primary datacenter {0} yet; \
          `lictor acl replication status` or /v1/acl/replication shows why"
@@ -70,11 +70,11 @@ impl Permissions {
 }
 
 /// A token with its compiled permissions. It also records the indexes of the ACL tables at that time, to
-/// detect when a cached copy is out of date.
+/// detect when a cache entry is out of date.
 pub struct ResolvedToken {
     token: Option<Arc<AclTokenRow>>,
     permissions: Arc<Permissions>,
-    /// The sweep of the token cache after which the token was last used.
+    /// The cache's sweep count at the token's last use. The cache uses it to find unused tokens.
     pub(crate) used_after_sweep: AtomicU32,
     rules_changed_at: u64,
     policies_index: u64,
@@ -194,7 +194,8 @@ fn rules_changed_at(token: &AclTokenRow, state: &State) -> u64 {
         .chain(roles().flatten().flat_map(|role| &role.policies));
     let policies = policies.map(|id| state.acl_policy(id).map(|policy| policy.modify_index));
     let linked = policies.chain(roles().map(|role| role.map(|role| role.modify_index)));
-    // A deleted role or policy leaves no row, so it counts as deleted at the last change to any of them.
+    // A deleted role or policy leaves no row, so the index of its deletion is unknown. Use the index of the last change
+    // to any role or policy, which cannot be lower.
     let linked = linked.map(|index| index.unwrap_or(state.scope_index(WatchScope::AclPolicies).0));
     let changed_at = linked.fold(token.modify_index, u64::max);
     if changed_at > token.create_index {

@@ -15,20 +15,21 @@ use crate::token::{Permissions, ResolvedToken};
 const CACHE_MAX_BYTES: usize = 128 << 20;
 /// Estimated memory of a token's entry, including its row but not its description. On a server, the state shares the row.
 const TOKEN_BYTES: usize = 768;
-/// The number of tokens from which the cache looks for obsolete ones.
+/// Minimum number of insertions between two scans for obsolete tokens.
 const PURGE_MIN: usize = 64;
 
 /// The digest of a set of rules.
 pub(crate) type RulesDigest = [u8; 32];
 
-/// The maps' hasher uses a random per-process key.
+/// The resolved tokens by secret, and their permissions by rules. Clients choose the secrets, so the maps must keep the
+/// standard hasher, whose random key prevents deliberate collisions.
 #[derive(Default)]
 pub(crate) struct TokenCache {
     tokens: HashMap<Secret, Arc<ResolvedToken>>,
     permissions: HashMap<RulesDigest, Arc<Permissions>>,
     /// An upper bound of the estimated memory. [`Self::drop_unused_permissions`] makes it exact.
     size_bytes: usize,
-    /// The number of insertions after which obsolete tokens are dropped again.
+    /// The number of insertions until the next scan for obsolete tokens.
     insertions_left: usize,
     /// The number of calls of [`Self::sweep`], which serves as a clock.
     sweeps: u32,
@@ -39,7 +40,7 @@ impl TokenCache {
     #[inline]
     pub(crate) fn get(&self, secret: &Secret) -> Option<&Arc<ResolvedToken>> {
         let resolved = self.tokens.get(secret)?;
-        // A store by every request would move the cache line between the cores.
+        // Write only if the value changes. If every request wrote it, the cores would contend for the CPU cache line.
         if resolved.used_after_sweep.load(Ordering::Relaxed) != self.sweeps {
             resolved.used_after_sweep.store(self.sweeps, Ordering::Relaxed);
         }

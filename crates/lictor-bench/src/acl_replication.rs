@@ -2,8 +2,9 @@
 //!
 //! Each datacenter has one server. The primary gets its tokens before the secondary starts, and all scenarios share them.
 //!
-//! * **The first copy** starts when the secondary acknowledges its replication token, and ends when `/v1/acl/replication`
-//!   reports the policies and tokens. The link is cut at that moment, and every token must then read a key in the secondary.
+//! * **The initial replication** starts when the secondary acknowledges its replication token, and ends when
+//!   `/v1/acl/replication` reports the policies and tokens. The link is then cut, and every token must read a key in
+//!   the secondary.
 //!   [`CONSUL_TOKEN_POLL_INTERVAL`] is deducted from Consul's time.
 //! * **A deletion** is timed from sending the DELETE to the primary until the secondary responds to that token with status 403.
 //! * **Its bytes** are all IP packets in both directions, from the DELETE until [`DELETION_PAUSE`] after that response. Headers,
@@ -31,7 +32,7 @@ pub(crate) const REPLICATED_TOKENS: usize = 50_000;
 const POLICIES: usize = 100;
 /// Number of deletions that are measured.
 const DELETIONS: usize = 10;
-/// Pause after each deletion. Consul starts one round of replication per second, so its rate limiter delays no deletion.
+/// Pause after each deletion. Consul replicates at most once per second, and the pause keeps that limit out of the measurement.
 const DELETION_PAUSE: Duration = Duration::from_secs(1);
 /// The longest time that Consul takes to notice a new replication token. Deducting all of it errs in Consul's favour.
 const CONSUL_TOKEN_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,9 +56,9 @@ impl Bench {
         let secondary = self.start_secondary(binary, &link, &primary)?;
         std::thread::sleep(SETTLE_TIME);
 
-        let first_copy = self.measure_first_copy(&secondary, &link);
-        let first_copy = link.verify().and(first_copy)?;
-        self.record("wan-acl-first-copy", binary.product, first_copy);
+        let initial = self.measure_initial_replication(&secondary, &link);
+        let initial = link.verify().and(initial)?;
+        self.record("wan-acl-first-copy", binary.product, initial);
 
         let deletions = measure_deletions(&primary, &secondary, &link);
         let (latency, bytes) = link.verify().and(deletions)?;
@@ -93,7 +94,7 @@ impl Bench {
         Ok(secondary)
     }
 
-    fn measure_first_copy(&self, secondary: &Server, link: &WanLink) -> Result<Sample> {
+    fn measure_initial_replication(&self, secondary: &Server, link: &WanLink) -> Result<Sample> {
         let mut connection = secondary.connect()?;
         let body = json!({"Token": MANAGEMENT_TOKEN}).to_string();
         let mut set_token = request("PUT", "/v1/agent/token/replication", body.as_bytes());
@@ -108,18 +109,19 @@ impl Bench {
         })?;
         let mut elapsed = started.elapsed();
 
-        // With the link intact, a secondary could resolve a missing token in the primary, or copy it meanwhile.
+        // Cut the link before checking the tokens. Otherwise the secondary could pass the check by resolving a missing
+        // token in the primary, or by replicating it during the check.
         link.set_cut(&link.remote[0], true);
         let write_key = management_request("PUT", &format!("/v1/kv/{KEY}"), "x");
         expect_ok(&mut connection, &write_key)
             .and_then(|()| self.send_numbered(secondary, read_key_request, self.tokens))
-            .context("a token does not work in the secondary after the first copy")?;
+            .context("a token does not work in the secondary after the initial replication")?;
         link.set_cut(&link.remote[0], false);
 
         if secondary.product() == Product::Consul {
             ensure!(
                 status["LastErrorMessage"] == "",
-                "the first copy includes a backoff after an error: {status}"
+                "the initial replication includes a backoff after an error: {status}"
             );
             elapsed = elapsed.saturating_sub(CONSUL_TOKEN_POLL_INTERVAL);
         }
@@ -127,7 +129,8 @@ impl Bench {
     }
 }
 
-/// Omits the replication token, so that replication waits and Consul has no failed attempt to back off from.
+/// Returns the secondary's configuration. It has no replication token, so that replication starts only when the
+/// measurement sets one, and Consul has no failed attempt to back off from.
 fn secondary_config(primary: SocketAddr) -> String {
     format!(
         r#"datacenter = "dc2"
@@ -152,7 +155,7 @@ fn measure_deletions(primary: &Server, secondary: &Server, link: &WanLink) -> Re
         std::thread::sleep(DELETION_PAUSE);
         Ok(latency)
     };
-    // The first deletion is not measured, because replication may still be recovering from the cut.
+    // The first deletion is not measured, because replication may still be recovering from the link cut of the previous scenario.
     delete(0)?;
     std::thread::sleep(SETTLE_TIME);
     let before = link.bytes(&link.remote[0]);
@@ -199,7 +202,7 @@ fn await_status(connection: &mut BlockingConnection, condition: impl Fn(&Value) 
     Ok(status)
 }
 
-/// Unlike the harness's `wait_until`, this has no backoff, which would add to the measured time.
+/// Polls `condition` at a fixed interval. The harness's `wait_until` backs off, which would add to the measured time.
 fn poll_until(description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
     let started = Instant::now();
     while !condition()? {

@@ -27,15 +27,15 @@ const DEADLINE: Duration = Duration::from_secs(300);
 /// Number of changes of the watched list that are measured.
 const CHANGES: usize = 10;
 const WATCHERS: usize = 100;
-/// Interval at which reads start after a cut. It bounds the error of the measured time.
+/// Interval between the reads that detect when the origin has noticed a cut link. It bounds the error of the measured time.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// Time after which the client abandons one of those reads.
+/// Timeout of each of the reads that [`PROBE_INTERVAL`] describes.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Number of consecutive reads that must get the expected response. A single one can be luck.
 const PROBES_IN_A_ROW: usize = 20;
-/// Number of requests that aim at the cut datacenter while local latency is measured.
+/// Number of requests that are sent to the unreachable datacenter while local latency is measured.
 const CUT_REQUESTS: usize = 5_000;
-/// Number of times that local latency is measured with and without those requests.
+/// Number of times that local latency is measured, both with and without [`CUT_REQUESTS`].
 const CUT_TRIALS: usize = 5;
 
 /// Two federated datacenters. The origin, `dc1`, has one server and gets all requests.
@@ -191,7 +191,8 @@ impl Bench {
         ))
     }
 
-    /// Alternates between local reads with an intact link, and local reads just after [`CUT_REQUESTS`] went into a cut.
+    /// Measures how requests to an unreachable datacenter affect local reads. Each trial measures local latency with an
+    /// intact link, and again just after cutting the link and sending [`CUT_REQUESTS`].
     fn local_latency_during_cut(&self, datacenters: &Datacenters, link: &WanLink) -> Result<Sample> {
         let origin = &datacenters.origin;
         self.load(origin, SMALL)?;
@@ -210,7 +211,8 @@ impl Bench {
             let p99 = local_p99()?;
             let waiting = count_waiting(&streams)?;
             link.set_cut(&link.remote[0], false);
-            // Consul goes on with a request whose client has left, which would disturb the next control.
+            // Wait for every response. Consul keeps working on a request whose client has disconnected, which would
+            // disturb the next trial.
             for mut stream in streams {
                 stream.set_read_timeout(Some(DEADLINE))?;
                 stream

@@ -74,7 +74,8 @@ impl DelayedCluster {
                 },
             );
             let agent = agent?.ready()?;
-            // Lictor's agent uses the server that it has joined. Consul's chooses any.
+            // The agent must use a follower. Lictor's agent uses the follower that it has joined. Consul's agent
+            // chooses any server, so it is replaced if it has chosen the leader.
             if binary.product != Product::Consul || !sends_to(&agent, &link, &link.remote[leader])? {
                 return Ok(Self {
                     agent,
@@ -86,7 +87,8 @@ impl DelayedCluster {
         bail!("every client agent has chosen the leader as its server")
     }
 
-    /// Sends one request after the other for `window`, after as many for a warm-up. A PUT of a key has a random value.
+    /// Sends requests one at a time, and measures their latency for `window`, after a warm-up of the same length. A PUT
+    /// of the key gets a random value.
     fn latencies(&self, method: &str, target: &str, window: Duration) -> Result<Sample> {
         let (mut connection, mut rng) = (self.agent.connect()?, Rng::unique());
         let mut value = vec![

@@ -1,4 +1,5 @@
-//! Runs contenders that use `Lock` of Consul's Go client, whose retries depend on what they see after a failed attempt.
+//! Measures contention for a lock among clients that use `Lock` of Consul's Go library. The real library is needed,
+//! because its delay before a retry depends on the response that it gets after a failed attempt.
 
 use std::process::Command;
 

@@ -328,7 +328,7 @@ impl Target {
     pub(crate) fn format_ratio(self, lictor: f64, reference: Option<f64>) -> String {
         match (self, reference) {
             (_, None) => "-".to_owned(),
-            // A count of failures can be 0.
+            // There is no ratio if either value is 0, as a count of failures can be.
             (_, Some(reference)) if lictor == 0.0 || reference == 0.0 => "-".to_owned(),
             (
                 Self::Fraction { .. } | Self::AtMost { .. } | Self::AtMostOrMultiple { .. },

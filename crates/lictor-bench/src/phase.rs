@@ -15,7 +15,7 @@ pub(crate) enum Phase {
     ClientAgent,
     /// Three servers and a client agent in network namespaces, 80 ms apart. Each measurement round starts new processes.
     RoundTrips,
-    /// The same with round trips of 1 ms, and fsyncs that take 2 ms longer. Each measurement round starts new processes.
+    /// Like [`Self::RoundTrips`], with round trips of 1 ms and fsyncs that take 2 ms longer.
     Lan,
     /// Scenarios with 10,000 open blocking queries (watchers). Each measurement round starts new servers.
     Watch,

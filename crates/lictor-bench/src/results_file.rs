@@ -59,7 +59,8 @@ impl Bench {
                 "failover_attempt_timeout_seconds": ATTEMPT_TIMEOUT.as_secs_f64(),
             },
         });
-        // The scenarios' titles state the default, so `scripts/performance-page` refuses a run that has this setting.
+        // Record a token count other than the default. The scenarios' titles state the default, so
+        // `scripts/performance-page` refuses to publish such a run.
         if self.tokens != REPLICATED_TOKENS {
             environment["settings"]["tokens"] = self.tokens.into();
         }

@@ -1,4 +1,4 @@
-//! Measures what the writers at healthy servers and client agents notice of a fault on another server.
+//! Measures how a fault of one server affects the clients that write through the other servers and through client agents.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -18,7 +18,7 @@ use crate::workloads::write_request;
 
 /// Number of times that the leader is killed, and also the number of times that it is paused.
 const FAULTS: usize = 20;
-/// The least duration of a leader's fault. It ends once another server has also acknowledged a write.
+/// Minimum duration of a leader's fault. The fault also lasts until another server has acknowledged a write.
 const FAULT_TIME_MIN: Duration = Duration::from_secs(2);
 /// Time for which the clients write before a fault and after it.
 const MARGIN: Duration = Duration::from_millis(500);
@@ -26,7 +26,7 @@ const DISK_STALL: Duration = Duration::from_secs(25);
 /// Pause after a failed write, so that a refused connection does not count thousands of times.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The experience of the writers.
+/// The effect of a fault on the writing clients.
 #[derive(Debug, Clone, Copy, Default)]
 struct Impact {
     failed: usize,
@@ -63,7 +63,7 @@ impl Bench {
         std::thread::sleep(SETTLE_TIME);
         let mut impact = Impact::default();
         if id == "faults-disk" {
-            // The first server is a follower, and the second is the leader.
+            // Stall the disk of a follower first (offset 1), and then that of the leader (offset 0).
             for offset in [1, 0] {
                 let faulty = (cluster.leader()? + offset) % cluster.servers().len();
                 let stall = || stall_disk(&cluster.servers()[faulty]);

@@ -72,7 +72,8 @@ struct Path {
 type DelayedPacket = (Instant, Vec<u8>);
 
 impl WanLink {
-    /// Returns the reason why this machine cannot create a link, if there is one. It has no paths or host names.
+    /// Returns the reason why this machine cannot create a link, if there is one. The text goes into the report, so it
+    /// names no paths or hosts.
     pub(crate) fn obstacle() -> Option<&'static str> {
         if matches!(Network::new(0), Ok(None)) {
             Some("network namespaces are not available; they need root and `ip` from iproute2")
@@ -107,13 +108,15 @@ impl WanLink {
         let paths = remote.iter().map(|host| (host.address, Path::default()));
         let paths = Arc::new(Mutex::new(paths.collect()));
         let (router, address) = (network.router(), origin.address);
-        // A thread of its own enters the namespace. The sockets stay there when it ends.
+        // Open the sockets on a temporary thread, because entering a network namespace affects the whole thread. The
+        // sockets stay in that namespace after the thread has ended.
         let sockets = std::thread::spawn(move || open_sockets(&router, address)).join();
         let (input, output) = sockets.map_err(|_| anyhow!("opening the link's sockets panicked"))??;
         let (queue, delayed) = sync_channel(QUEUE_PACKETS_MAX);
         let weak = Arc::downgrade(&paths);
         let delay = move |paths: &mut Paths, packet: &[u8]| {
-            // Consul also sends DNS queries to the outside, for which the router has no route.
+            // Relay only packets to known hosts. Consul also sends DNS queries to outside addresses, for which the
+            // router has no route.
             let is_among_remote = delays_all && paths.contains_key(&self::address(packet, DESTINATION_AT));
             (admit(paths, address, packet) || is_among_remote).then_some(round_trip / 2)
         };
@@ -188,7 +191,8 @@ fn open_sockets(router: &str, origin: Ipv4Addr) -> Result<(Socket, Socket)> {
     let namespace = File::open(format!("/var/run/netns/{router}"))?;
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
     let input = packet_socket()?;
-    // The load generator's address is below those of all hosts. Capturing its traffic would slow local requests down.
+    // Capture only packets whose source and destination are both at least the origin's address. That excludes the load
+    // generator, whose address is lower. Capturing its traffic would slow down local requests.
     input.attach_filter(&[
         SockFilter::new(LOAD_WORD, 0, 0, SOURCE_AT.into()),
         SockFilter::new(JUMP_IF_AT_LEAST, 0, 3, origin.to_bits()),

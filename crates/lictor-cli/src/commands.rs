@@ -176,7 +176,8 @@ pub(crate) async fn other_datacenter<'a>(
     let Some(name) = args.datacenter.as_deref().filter(|name| !name.is_empty()) else {
         return Ok(None);
     };
-    // Only this endpoint names the agent's datacenter without a token, but at a client agent it needs a server.
+    // Try `catalog/datacenters` first: it needs no token, and lists the agent's own datacenter first. On a client agent
+    // it needs a reachable server, so fall back to `agent/self`.
     let listed: Result<Vec<String>, _> = client.fetch(ApiRequest::get("catalog/datacenters")).await;
     let own = match listed {
         Ok(names) => names.into_iter().next(),

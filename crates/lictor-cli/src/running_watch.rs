@@ -1,5 +1,5 @@
-//! Adapts the client's watches to the output and the retry delays of Consul's. Both `lictor watch` and the watches in the agent's
-//! configuration use this module.
+//! Adapts the watches of `lictor-client` to the output format and the retry delays of `consul watch`. Both
+//! `lictor watch` and the watches in the agent's configuration use this module.
 
 use std::time::Duration;
 

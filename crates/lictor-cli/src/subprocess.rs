@@ -23,7 +23,7 @@ pub fn command(argv: &[String], shell: bool, env: &dyn Fn(&str) -> Option<OsStri
     command
 }
 
-/// Replaces a list of addresses with the one in use, in a child's environment. Consul's clients take no list.
+/// If there are several addresses, puts only the one in use into a child's environment, because Consul's clients accept no list.
 pub(crate) fn pass_one_address(
     command: &mut Command,
     client: &Client,

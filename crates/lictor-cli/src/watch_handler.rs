@@ -32,10 +32,6 @@ pub(crate) fn feed<W: AsyncWrite + Unpin>(mut input: W, value: &Value) -> impl F
 }
 
 /// Runs the command with `index` in `CONSUL_INDEX` and `value` on its standard input. Dropping the future kills it.
-///
-/// # Errors
-///
-/// Returns an error if the program is missing or cannot be executed.
 pub async fn run(handler: &HandlerCommand, value: &Value, index: u64) -> io::Result<ExitStatus> {
     let mut command = command(handler, index, &|name| std::env::var_os(name));
     command.stdin(Stdio::piped()).kill_on_drop(true);

@@ -28,8 +28,8 @@ use crate::{
 const REDIRECTS_MAX: usize = 3;
 /// Maximum number of idle connections to one address. Further ones are closed.
 const IDLE_CONNECTIONS_MAX: usize = 64;
-/// Timeout for connecting if there are other addresses to try. It ends before a failover would abandon the request, which is then
-/// known not to have been sent.
+/// Timeout for connecting if there are other addresses to try. It is shorter than the 3 s after which a failover
+/// abandons a request. A write to an unreachable agent thus fails as "not sent", and can safely be retried elsewhere.
 const CONNECT_TIMEOUT_WITH_FAILOVER: Duration = Duration::from_millis(2500);
 
 type Connection = SendRequest<RequestBody>;
@@ -213,7 +213,8 @@ impl Agent {
         let Some(cluster) = &self.cluster else {
             return dialing.await;
         };
-        // The agent may have been replaced since the last connection, without a request having failed.
+        // Check the cluster on every new connection. Since the last one, the agent at this address may have been
+        // replaced by an agent of another cluster, without any request failing.
         let verifying = Box::pin(async {
             let mut connection = dialing.await?;
             let reported = self
@@ -229,7 +230,7 @@ impl Agent {
         result.unwrap_or(Err(TransportError::ConnectTimeout))
     }
 
-    /// Asks for the cluster on a new connection, and leaves that ready for another request.
+    /// Asks the agent on a new connection which cluster it belongs to. The connection can be used for another request afterwards.
     async fn identify(&self, connection: &mut Connection) -> Result<ClusterIdentity, String> {
         let target = format!("{}/v1/status/peers?explain", self.base_path);
         let request = self

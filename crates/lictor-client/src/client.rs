@@ -124,9 +124,9 @@ impl Client {
         .await
     }
 
-    /// Like [`Self::send`], for an urgent request that is safe to execute twice. Keepalive needs 15 seconds to detect a
-    /// connection that has vanished. If the response takes longer than `late_after`, the request is therefore repeated
-    /// on a new connection, and the earlier response counts. A transient failure of a repetition only causes another one.
+    /// Like [`Self::send`], for an urgent request that is safe to execute twice. TCP keepalive needs 15 seconds to
+    /// detect a dead connection. So if the response takes longer than `late_after`, the request is also sent on a new
+    /// connection, and the first response wins. If that second attempt fails with a transient error, it is made again.
     pub(crate) async fn send_hedged(
         &self,
         request: ApiRequest,
@@ -172,10 +172,6 @@ impl Client {
 
     /// Forwards a proxied request to the address in use, with its original path, query and headers. Only `Host` and the
     /// base path are changed. The request is never repeated.
-    ///
-    /// # Errors
-    ///
-    /// Returns a [`TransportError`] if no response is received.
     pub async fn forward(&self, request: Request<RequestBody>) -> Result<Response<Incoming>, TransportError> {
         self.agents.current().forward(request).await
     }

@@ -1,19 +1,20 @@
-//! Keeps a client with several addresses within one cluster. A lock would otherwise have a holder in each.
+//! Checks that all addresses of a client lead to the same cluster. After a failover to another cluster, the client
+//! could acquire a lock that another client still holds in the first one.
 
 use parking_lot::Mutex;
 
 /// The ID and the voters of a cluster, as one agent reports them.
 #[derive(Debug)]
 pub(crate) struct ClusterIdentity {
-    /// Consul reports none.
+    /// The cluster ID. `None` for Consul, whose clusters are compared by their voters instead.
     pub(crate) id: Option<String>,
     pub(crate) voters: Vec<String>,
 }
 
 /// The cluster of the first agent that has responded.
 ///
-/// It is never replaced once a request has been sent. A server that was wiped and has bootstrapped alone looks the same as the
-/// successor of the cluster, while the other servers may only be slow.
+/// Once a request has been sent, the client never accepts another cluster. It could not tell a rebuilt cluster from one
+/// wiped server that has bootstrapped alone while the real cluster is only slow.
 #[derive(Debug, Default)]
 pub(crate) struct KnownCluster(Mutex<Option<ClusterIdentity>>);
 

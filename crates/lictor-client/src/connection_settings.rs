@@ -97,7 +97,7 @@ impl TlsSettings {
     }
 }
 
-// These two omit the credentials, because programs log the types that contain them.
+// The two `Debug` implementations below omit tokens and passwords, because programs may log a client or its options.
 
 impl fmt::Debug for EndpointOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -195,7 +195,7 @@ impl Endpoint {
 
 /// Parses addresses that are separated by commas. If `requires_tls`, even an `http://` address uses TLS.
 fn parse_list(text: &str, requires_tls: bool) -> Result<Vec<(Address, String)>, ClientError> {
-    // The path of a socket may contain a comma.
+    // Do not split a single `unix://` address at commas, because the path of a socket may contain one.
     let is_one_socket = (text.strip_prefix("unix://")).is_some_and(|path| !path.contains(':'));
     let items: Vec<_> = text
         .split(|char| char == ',' && !is_one_socket)
@@ -207,7 +207,8 @@ fn parse_list(text: &str, requires_tls: bool) -> Result<Vec<(Address, String)>, 
             "the list has {count} addresses, but at most {ADDRESSES_MAX} are allowed"
         )));
     }
-    // In `https://a,b`, the scheme seems to apply to both, but `b` would get the ACL token unencrypted.
+    // Reject a list such as `https://a,b`. The scheme seems to apply to both addresses, but `b` would use plain HTTP
+    // and get the ACL token unencrypted.
     let has_https = items.iter().any(|item| item.starts_with("https://"));
     if let Some(item) = items
         .iter()

@@ -24,10 +24,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends a request over the `idle` connection, or over a new one if that is missing or closed. A request that
 /// may have reached the server is never resent.
-///
-/// # Errors
-///
-/// Returns the connection or transport failure.
 pub(crate) async fn send(
     idle: Option<SendRequest<RequestBody>>,
     mut request: Request<RequestBody>,
@@ -52,10 +48,6 @@ pub(crate) async fn send(
 
 /// Connects to `address`, using TLS if `tls` is set. The server's certificate is verified against `name`, or
 /// against the host if `name` is `None`.
-///
-/// # Errors
-///
-/// Returns the connection or handshake failure.
 pub(crate) async fn dial(
     address: &Address,
     tls: Option<&Arc<ClientConfig>>,
@@ -85,10 +77,6 @@ pub(crate) async fn dial(
 }
 
 /// Connects to a server and returns its TLS certificate in DER form.
-///
-/// # Errors
-///
-/// Returns the connection or handshake failure.
 pub(crate) async fn certificate(
     (host, port): (&str, u16),
     tls: &Arc<ClientConfig>,

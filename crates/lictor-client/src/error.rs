@@ -26,7 +26,7 @@ pub enum ClientError {
         /// Whether the request may have reached the server.
         was_sent: bool,
     },
-    /// This address leads to another cluster than the first one that responded. The request was not sent.
+    /// This address leads to a different cluster than the address that responded first. The request was not sent.
     #[error("the addresses belong to different clusters: {0} is not part of the one that responded first")]
     OtherCluster(String),
     /// None of several addresses can be used. Holds the reason for each. The request was not sent.
@@ -135,10 +135,10 @@ pub enum TransportError {
         /// The parse error.
         cause: InvalidHeaderValue,
     },
-    /// One of several addresses did not say to which cluster it belongs. Holds the reason.
+    /// The client has several addresses, and the agent at this one did not report its cluster. Holds the reason.
     #[error("failed to identify the cluster: {0}")]
     Unidentified(String),
-    /// One of several addresses leads to another cluster than the first one that responded.
+    /// The client has several addresses, and this one leads to a different cluster than the one that responded first.
     #[error("the address belongs to another cluster")]
     OtherCluster,
     /// The HTTP exchange failed. The request may have reached the server.

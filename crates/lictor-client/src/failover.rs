@@ -6,8 +6,8 @@
 //!                            └──────────────────────────────────────── otherwise ────────────────────┘
 //! ```
 //!
-//! Probes and surveys run in tasks of their own. A watch keeps its request while nobody polls it, and would otherwise block all
-//! other requests in the middle of one.
+//! A *probe* asks one agent whether it has a leader, and a *survey* asks all agents. Both hold a lock, so they run in their
+//! own tasks. Otherwise a watch that its owner has stopped polling could hold that lock, and block all other requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -21,11 +21,12 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::agent::Agent;
 use crate::{ApiRequest, ClientError};
 
-/// Time without a response after which the agent is probed. A paused process still acknowledges TCP's keepalive probes.
+/// Time without a response after which the client asks the agent whether it has a leader. TCP keepalive is not enough,
+/// because the kernel of a paused agent still acknowledges it.
 const PROBE_AFTER: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a survey waits for the other addresses once the cluster is beyond doubt.
+/// Once enough addresses have responded to a survey, the time for which it still waits for the others.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The agents of a client, of which there is at least one.
@@ -34,7 +35,8 @@ pub(crate) struct Agents {
     all: Vec<Arc<Agent>>,
     /// The position of the agent in use.
     chosen: AtomicUsize,
-    /// Whether `chosen` is valid. With several addresses, that takes a survey.
+    /// Whether `chosen` is valid. With several addresses, it is not until the first request has asked all of them for
+    /// their leader.
     is_chosen: AtomicBool,
     has_responded: AtomicBool,
     /// When the last probe began. Locked for the duration of a probe or survey, so that concurrent requests share it.
@@ -64,8 +66,8 @@ impl Agents {
         self.has_responded.load(Ordering::Relaxed)
     }
 
-    /// Runs `send` at the chosen agent. If that fails and `request` allows it, repeats it, with as many attempts as there are
-    /// addresses. It stays at an agent that still reports a leader.
+    /// Runs `send` at the chosen agent. After a failure, switches agents unless the chosen one still reports a leader,
+    /// and retries if that is safe for `request`. Makes at most as many attempts as there are addresses.
     pub(crate) async fn run<'a, T, F: Future<Output = Result<T, ClientError>>>(
         self: &'a Arc<Self>,
         request: &ApiRequest,
@@ -142,8 +144,9 @@ impl Agents {
         Err(ClientError::NoAgent(reasons.collect()))
     }
 
-    /// A server that has lost its data may bootstrap alone, and grant locks that the real cluster has granted already. The client
-    /// therefore waits longer for the other addresses, and refuses such a cluster if most of them have not responded.
+    /// Returns whether the cluster that has responded has a single voter. That may be a server that has lost its data
+    /// and has bootstrapped alone, which would grant locks that the real cluster has granted already. The client
+    /// therefore waits longer for the other addresses, and refuses that cluster if most of them have not responded.
     fn has_one_voter(&self) -> bool {
         self.current()
             .cluster
@@ -151,8 +154,9 @@ impl Agents {
             .any(|cluster| cluster.has_one_voter())
     }
 
-    /// Waits until a request must leave the agent at `position`. A write that cannot be repeated stays for as long as that agent
-    /// responds to probes, because only the agent can report its outcome.
+    /// Completes when a request must stop waiting for the agent at `position`, because the client has switched to
+    /// another. A write that is not safe to retry keeps waiting while that agent responds to probes, because no other
+    /// agent knows its outcome.
     async fn abandoned(self: &Arc<Self>, position: usize, request: &ApiRequest) {
         loop {
             let since = Instant::now();
@@ -176,7 +180,7 @@ impl Agents {
             *probed_at = Some(Instant::now());
             if this.probe(position).await != Some(true) {
                 this.choose(&this.survey(true).await);
-                // The requests that have failed meanwhile need no survey of their own.
+                // Update the time again, so that the requests that have failed during this survey do not each start another.
                 *probed_at = Some(Instant::now());
             }
         });
@@ -192,7 +196,7 @@ impl Agents {
             .ok()
     }
 
-    /// Asks all agents on new connections. With `is_urgent`, stops at the first that has a leader.
+    /// Asks every agent, on a new connection, whether it has a leader. With `is_urgent`, stops at the first agent that has one.
     async fn survey(&self, is_urgent: bool) -> Reports {
         self.all.iter().for_each(|agent| agent.disconnect());
         let ask = |position: usize| async move { (position, has_leader(&self.all[position]).await) };
@@ -242,7 +246,7 @@ fn best(reports: &Reports, current: usize) -> Option<usize> {
     Some(reports.iter().enumerate().filter_map(rank).min()?.2)
 }
 
-/// Asks about the agent's own datacenter, whichever one the client's requests are for.
+/// Asks an agent whether it has a leader. The request omits `?dc`, so it concerns the agent's own datacenter.
 async fn has_leader(agent: &Agent) -> Result<bool, ClientError> {
     let request = ApiRequest::get("status/leader");
     let response = agent.send(&request, &request.target(std::iter::empty())).await?;

@@ -49,7 +49,8 @@ impl KvEntry {
             .map_err(|error| ClientError::InvalidResponse(format!("invalid value of {}: {error}", self.key)))
     }
 
-    /// Returns whether the key belongs to a [`Semaphore`](crate::Semaphore). No session holds the one that lists its holders.
+    /// Returns whether the key belongs to a [`Semaphore`](crate::Semaphore). This includes the key that lists the
+    /// holders, which is in use although no session holds it.
     pub fn is_semaphore(&self) -> bool {
         self.flags == crate::lock::semaphore::SEMAPHORE_FLAGS
     }
@@ -75,7 +76,7 @@ impl ApiResponse {
     }
 }
 
-/// Keys. Each method returns the errors of [`Client::send`]. After a failed write, see [`ClientError::is_outcome_unknown`].
+/// Methods for keys. Each returns the errors of [`Client::send`]. After a failed write, see [`ClientError::is_outcome_unknown`].
 impl Client {
     /// Reads a key. Returns `None` if it does not exist.
     pub async fn get(&self, key: &str) -> Result<Option<KvEntry>, ClientError> {

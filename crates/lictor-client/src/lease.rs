@@ -1,7 +1,7 @@
 //! [`Lease`], the local belief that a session or a lock is still held.
 //!
-//! A reader compares the expiry time with the clock itself, so a background task that is starved cannot delay the loss. A lease
-//! that has expired stays lost, even if an acknowledgement arrives afterwards.
+//! Each query of a lease compares its expiry time with the clock, so the loss is reported on time even if the renewing
+//! task is starved. A lease that has expired stays lost, even if an acknowledgement arrives afterwards.
 
 use std::time::Duration;
 
@@ -11,28 +11,29 @@ use tokio::time::{sleep, timeout};
 use crate::clock::BootTime;
 use crate::{ApiRequest, Client, Loss, Outage};
 
-/// Interval at which a waiting task reads the clock, which tells it that the machine was suspended.
+/// Interval at which [`Lease::lost`] reads the clock. tokio's timers stop while the machine is suspended, so one long
+/// timer would report the loss too late.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(100);
-/// How long before the expiry the agent is asked what is wrong, and the timeout of that request.
+/// This long before a lease expires, the client asks the agent for its leader, in order to report the cause of the loss.
 const DIAGNOSIS_LEAD: Duration = Duration::from_secs(1);
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(750);
 /// Maximum delay of the report of a loss, while the cluster is asked why the session has ended.
 const EXPLANATION_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// A claim that expires unless it is extended. Clones share their state.
+/// A local deadline until which a session or a lock counts as held. Clones share their state.
 #[derive(Debug, Clone)]
 pub(crate) struct Lease {
     state: watch::Sender<State>,
-    /// Converts an outage into the loss that an expiry reports.
+    /// Builds the [`Loss`] to report if the lease expires during the given outage.
     expiry: fn(Outage) -> Loss,
 }
 
 #[derive(Debug)]
 struct State {
     expires: BootTime,
-    /// The loss that is reported at that time.
+    /// The loss to report if the lease reaches `expires`.
     cause: Loss,
-    /// Whether the claim is known to be lost. Until it expires, only its cause can still change.
+    /// Whether the session or lock is known to be lost. The report waits until `expires`, so that `cause` can still be refined.
     has_ended: bool,
 }
 
@@ -58,7 +59,7 @@ impl Lease {
             if remaining.is_zero() {
                 return self.state.borrow().cause.clone();
             }
-            // Both results lead to another look at the state.
+            // Check the state again, whether it has changed or the timer has fired.
             let _ = timeout(remaining.min(CLOCK_INTERVAL), changes.changed()).await;
         }
     }
@@ -92,7 +93,7 @@ impl Lease {
         });
     }
 
-    /// Runs `work`, which extends the lease and returns if it is lost. Stops when the lease expires.
+    /// Runs `work` until the lease expires, or until `work` returns a loss. `work` must keep extending the lease.
     pub(crate) async fn keep(&self, client: &Client, session: &str, work: impl Future<Output = Loss>) {
         let loss = tokio::select! {
             loss = work => loss,
@@ -101,13 +102,15 @@ impl Lease {
         if matches!(loss, Loss::Unconfirmed(_)) {
             return self.end(loss, Duration::ZERO);
         }
-        // The end of a session releases or deletes its keys, and looks the same as if a client had done that.
+        // A key that was released or deleted looks the same whether a client did that or the session has ended. Mark
+        // the lease as lost now, but delay the report briefly to ask the cluster about the session.
         self.end(loss.clone(), EXPLANATION_TIMEOUT);
         let explained = timeout(EXPLANATION_TIMEOUT, client.session_loss(session)).await;
         self.end(explained.ok().flatten().unwrap_or(loss), Duration::ZERO);
     }
 
-    /// A request that hangs gives no reason. Shortly before the lease expires, this function therefore asks the agent.
+    /// Returns when the lease has expired. Shortly before that, asks the agent for its leader and records the result as
+    /// the cause. A renewal that hangs returns no error, so the loss would otherwise have no explanation.
     async fn diagnose_until_expired(&self, client: &Client) {
         while !self.remaining().is_zero() {
             if let Some(until_due) = self.remaining().checked_sub(DIAGNOSIS_LEAD) {

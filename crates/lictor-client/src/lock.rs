@@ -42,10 +42,12 @@ pub struct LockOptions {
     pub confirmation: Option<Confirmation>,
 }
 
-/// Limits the time for which a holder can miss the deletion of its key. It costs one read per second.
+/// Makes a holder give up its lock when it can no longer read the lock's key, and so might not notice that the key was
+/// deleted. It costs one read per second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Confirmation {
-    /// The lock is lost this long after the last read that showed it was sent. An election needs about 8 s.
+    /// The lock counts as lost if no read that was sent within this time has confirmed it. Allow about 8 s to survive
+    /// an election.
     pub timeout: Duration,
     /// The lock is also lost after this many retries of a failed read, which are one second apart.
     pub retries: u32,
@@ -98,7 +100,7 @@ pub enum LockError {
     /// The contender's session was lost, and was not replaced. Operators destroy a session to stop its contender.
     #[error("{0}")]
     SessionLost(Loss),
-    /// The time for acquiring the lock has ended without a response that shows whether it is free.
+    /// The wait for the lock has timed out before any response showed whether the lock is free.
     #[error("timed out waiting for a response from the agent")]
     NoResponse,
     /// The cluster did not respond to the release. The lock is freed when its session expires.
@@ -110,7 +112,7 @@ impl LockError {
     /// Returns whether another attempt may succeed.
     pub fn is_transient(&self) -> bool {
         match self {
-            // Servers report this mistake with status 500.
+            // An invalid TTL is a permanent error, although servers report it with status 500.
             Self::Client {
                 error: ClientError::Status { body, .. },
                 ..

@@ -22,7 +22,8 @@ pub enum Loss {
     /// A client has deleted the lock's key.
     #[error("its key was deleted")]
     KeyDeleted,
-    /// The key no longer names this session as a holder. A client has released it, or the end of the session was not yet known.
+    /// The key no longer names this session as a holder. Either a client has released it, or the session has ended and
+    /// the cluster could not be asked about that in time.
     #[error("its key was released")]
     Released,
     /// The session with this ID now holds the key.
@@ -34,7 +35,7 @@ pub enum Loss {
 #[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Outage {
-    /// No request was sent in time.
+    /// This process did not send a request in time, for example because it was paused.
     #[default]
     #[error("this process was paused, suspended or overloaded")]
     Paused,

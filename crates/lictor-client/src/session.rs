@@ -167,11 +167,11 @@ impl SessionOptions {
         if !self.is_bound_to_node {
             body["NodeChecks"] = json!([]);
         }
-        // Consul ignores this field.
+        // `Nodeless` is a Lictor extension, which Consul ignores.
         if is_nodeless {
             body["Nodeless"] = true.into();
         }
-        // A duplicate holds nothing, and expires.
+        // The request is safe to retry. If it creates a second session, that one holds no locks, and expires after its TTL.
         ApiRequest::put("session/create", body.to_string()).idempotent()
     }
 }
@@ -206,8 +206,8 @@ impl Client {
     }
 }
 
-/// Renews a session until the server no longer has it. Each TTL counts from before its request was sent, because the server may
-/// restart its timer as early as that.
+/// Renews a session until it is lost. The lease counts each TTL from the time at which the renewal was sent, because
+/// the server may have restarted its timer as early as that.
 async fn renew(client: &Client, id: &str, lease: &Lease, ttl: Duration, created_at: BootTime) -> Loss {
     let (request, interval) = (
         ApiRequest::put(&format!("session/renew/{id}"), ""),
@@ -216,7 +216,8 @@ async fn renew(client: &Client, id: &str, lease: &Lease, ttl: Duration, created_
     let mut due = created_at + interval;
     loop {
         sleep(due.remaining()).await;
-        // After a suspension, a renewal would keep the locks of a holder that has been told to stop.
+        // The lease may have expired while the machine was suspended, and the holder is then told to stop. Do not renew
+        // the session, because that would keep locks that nobody uses.
         if !lease.is_held() {
             return lease.lost().await;
         }

@@ -106,8 +106,8 @@ impl TxnOp {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use = "the transaction may have been rolled back"]
 pub enum TxnOutcome {
-    /// All operations were applied. Holds an entry for each read, write and check of an existing key. Only those of reads have
-    /// values.
+    /// All operations were applied. Holds an entry for each read, write and check of an existing key. Only the entries
+    /// of reads include the value.
     Committed(Vec<KvEntry>),
     /// No operation was applied, because these failed.
     RolledBack(Vec<TxnFailure>),

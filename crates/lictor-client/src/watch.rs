@@ -129,7 +129,8 @@ impl<T, P: FnMut(ApiResponse) -> Result<T, ClientError>> WatchState<P> {
                     }
                 }
                 Err(error) => {
-                    // The cluster may come back from a snapshot, in which the last index stands for other data.
+                    // Forget the index, so that the next query returns at once. The cluster may be restored from a
+                    // snapshot during the outage, and a query with the old index could then miss the changed data.
                     (self.index, self.failures) = (None, self.failures.saturating_add(1));
                     self.delay = (self.retry_delay)(self.failures, &error);
                     return Err(WatchError {
@@ -141,7 +142,8 @@ impl<T, P: FnMut(ApiResponse) -> Result<T, ClientError>> WatchState<P> {
         }
     }
 
-    /// Returns the result if it has changed. The index says nothing about that: a restore can lower or repeat it.
+    /// Returns the result if the body differs from the previous one. Comparing indexes would miss changes, because a
+    /// snapshot restore can lower or reuse an index.
     fn update(&mut self, response: ApiResponse) -> Result<Option<T>, ClientError> {
         // A query with the index 0 would not block.
         self.index = response.index.map(|index| index.max(1));

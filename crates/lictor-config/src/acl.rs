@@ -94,7 +94,7 @@ pub(crate) fn check_secondary(mut config: RuntimeConfig) -> Result<RuntimeConfig
         return Ok(config);
     };
     let merged = &config.merged;
-    // As in Consul, the deprecated key of the token also enables replication.
+    // As in Consul, setting the deprecated `acl_replication_token` also enables replication.
     let is_enabled = merged.text("acl_replication_token").is_some()
         || (merged.flag("acl.enable_token_replication"))
             .or(merged.flag("enable_acl_replication"))
@@ -102,7 +102,7 @@ pub(crate) fn check_secondary(mut config: RuntimeConfig) -> Result<RuntimeConfig
     if !is_enabled {
         return invalid(format!(
             "acl.enable_token_replication: must be true, because primary_datacenter is {primary:?}; Lictor resolves tokens \
-             only from its own copies"
+             only from its own replicas"
         ));
     }
     if (config.acl.as_ref()).is_some_and(|acl| !acl.initial_management.is_empty()) {

@@ -28,10 +28,6 @@ impl fmt::Display for ListenAddr {
 }
 
 /// Parses `HOST:PORT`.
-///
-/// # Errors
-///
-/// Returns [`ConfigError::Invalid`] with `key` and the invalid value.
 pub fn parse_host_port(key: &str, text: &str) -> Result<HostPort, ConfigError> {
     text.parse()
         .map_err(|error: ParseHostPortError| ConfigError::Invalid(format!("{key}: {text:?} is {error}")))
@@ -79,10 +75,6 @@ pub(crate) fn parse_listen(key: &str, text: &str, port: u16) -> Result<Vec<Liste
 }
 
 /// Parses one IP address.
-///
-/// # Errors
-///
-/// Returns [`ConfigError::Invalid`] with `key` and the invalid value.
 pub(crate) fn parse_ip(key: &str, text: &str) -> Result<IpAddr, String> {
     if text.split_whitespace().count() > 1 {
         return Err(format!("{key}: multiple addresses found: {text}; select one"));

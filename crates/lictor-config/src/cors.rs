@@ -4,10 +4,6 @@ use http::Uri;
 use http::header::HeaderValue;
 
 /// Parses comma-separated lists of origins. Each origin is `*`, `null` or `SCHEME://HOST[:PORT]`.
-///
-/// # Errors
-///
-/// Returns a message that names the first invalid entry.
 pub(crate) fn parse_origins(lists: &[String]) -> Result<Vec<HeaderValue>, String> {
     let entries = lists.iter().flat_map(|list| list.split(','));
     let entries = entries.map(str::trim).filter(|entry| !entry.is_empty());

@@ -10,10 +10,6 @@ use lictor_proto::go_compat;
 pub struct ParseDurationError(String);
 
 /// Parses a duration. Negative durations are rejected, because no setting allows them.
-///
-/// # Errors
-///
-/// Returns an error if `text` is malformed, negative or too large.
 pub fn parse_duration(text: &str) -> Result<Duration, ParseDurationError> {
     go_compat::parse_duration(text)
         .ok()

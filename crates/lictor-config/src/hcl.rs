@@ -13,7 +13,7 @@ use crate::ConfigFormat;
 /// Returns the position of the first syntax error, and a message with the expected and the actual token.
 pub(crate) fn parse(text: &str, format: ConfigFormat) -> Result<Value, (Position, String)> {
     let settings = lictor_hcl::parse(text).map_err(|error| {
-        // The misplaced text may be a secret, and this message is logged.
+        // Describe the unexpected text instead of quoting it. It may be a secret, and this message is logged.
         let found = match error.found.chars().next() {
             Some('"') if error.found.len() > 1 => "a string",
             Some(first) if first.is_alphanumeric() && !error.found.contains(' ') => "an unquoted word",

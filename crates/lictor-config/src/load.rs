@@ -66,20 +66,12 @@ pub struct ConfigSources {
 
 impl ConfigSources {
     /// Reads and merges all sources, applies defaults and validates the result.
-    ///
-    /// # Errors
-    ///
-    /// Returns the first [`ConfigError`] found.
     pub fn load(&self) -> Result<RuntimeConfig, ConfigError> {
         self.load_with(|_| {})
     }
 
     /// Like [`Self::load`], for a reload that no operator requested. The CA paths and the `verify_*` keys keep their
     /// values in `running`. Also returns the names of the keys whose change was withheld.
-    ///
-    /// # Errors
-    ///
-    /// Returns the first [`ConfigError`] found.
     pub fn load_keeping_trust(
         &self,
         running: &RuntimeConfig,
@@ -124,10 +116,6 @@ impl ConfigSources {
 
     /// Returns the service definitions in the configuration files, in the JSON format of the HTTP API. The
     /// files do not have to form a complete agent configuration.
-    ///
-    /// # Errors
-    ///
-    /// Returns a [`ConfigError`] if a file cannot be read or does not match the schema.
     pub fn services(&self) -> Result<Vec<Value>, ConfigError> {
         let mut merged = self.merge_files(&mut Diagnostics::default())?;
         match merged.remove("services") {
@@ -184,10 +172,6 @@ impl ConfigSources {
     }
 
     /// Returns all configuration files in load order, with directories expanded.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ConfigError::Read`] if a directory cannot be read.
     pub fn files(&self) -> Result<Vec<PathBuf>, ConfigError> {
         let mut files = Vec::new();
         for path in &self.paths {

@@ -112,8 +112,8 @@ pub struct RuntimeConfig {
     pub autopilot: AutopilotSettings,
     /// The silence after which a member is declared failed, as derived from `gossip_lan`. The server enforces a minimum.
     pub failure_timeout: Duration,
-    /// Time after the failure of a client agent at which its node is deregistered, or zero for the default. A client agent
-    /// holds its `advertise_reconnect_timeout` here, and a server the `reconnect_timeout` that it applies as leader.
+    /// Time after the failure of a client agent at which its node is deregistered, or zero for the default. On a client agent,
+    /// this is `advertise_reconnect_timeout`. On a server, it is `reconnect_timeout`, which applies while that server leads.
     pub reconnect_timeout: Duration,
     /// How requests behave while there is no leader.
     pub requests: RequestSettings,
@@ -155,7 +155,7 @@ pub struct RuntimeConfig {
 }
 
 impl RuntimeConfig {
-    /// Returns the datacenter from which this one copies its ACLs, if they are enabled and that is another one.
+    /// Returns the datacenter from which this one replicates its ACLs. `None` if ACLs are disabled, or if this is the primary.
     pub fn acl_primary(&self) -> Option<&str> {
         (self.acl.is_some() && self.primary_datacenter != self.datacenter).then_some(&self.primary_datacenter)
     }
@@ -456,7 +456,7 @@ pub struct RaftKvDemoConfig {
 pub struct WanSettings {
     /// The IP address that `ports.serf_wan` binds to.
     pub bind_addr: IpAddr,
-    /// `ports.serf_wan`, if it is configured. The default port may be in use.
+    /// `ports.serf_wan`, or `None` for the default port. Failing to bind is fatal only for a configured port.
     pub port: Option<u16>,
     /// The IP address that other datacenters dial.
     pub advertise_addr: IpAddr,

@@ -160,7 +160,8 @@ impl Checker<'_> {
                             .as_array()
                             .is_some_and(|all| all.iter().any(|one| one == network))
                 };
-                // A key that disables a feature is reported with any value, because `false` enables the feature.
+                // An unsupported key is reported only if its value enables something. The two `disable_` keys below are
+                // always reported, because for them `false` is the value that enables the feature.
                 if key.name.ends_with("_allowed_cidrs") && has("0.0.0.0/0") {
                     if !has("::/0") {
                         self.diagnostics.ipv4_only = Some(path);
@@ -308,7 +309,8 @@ impl Checker<'_> {
 
     fn type_error(&self, value: &Value, path: &str, expected: &str) -> ConfigError {
         let found = match &value.kind {
-            // In `tokens = "SECRET"`, the user has forgotten the inner key. This message is logged.
+            // Do not quote a string that stands in place of an object. It may be a secret, as in `tokens = "SECRET"`,
+            // and this message is logged.
             HclKind::Text(_) if expected.contains("object") => "a string".to_owned(),
             HclKind::Text(text) => match text.char_indices().nth(VALUE_PREVIEW_CHARS) {
                 Some((end, _)) => format!("{:?}...", &text[..end]),

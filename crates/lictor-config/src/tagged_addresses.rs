@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use crate::merged_config::MergedConfig;
 use crate::resolve_settings::{Result, address, invalid};
 
-/// Returns `tagged_addresses`, with the tags that the `advertise_addr` keys define replaced as in Consul.
+/// Returns `tagged_addresses`. As in Consul, the `advertise_addr` keys override the `lan` and `wan` tags.
 ///
-/// Tags that default to the node's own address, `lan`, are left out. The agent adds them when it knows that address.
+/// Tags that would only repeat the node's own address are left out. The agent adds them once it knows that address.
 pub(crate) fn resolve(merged: &MergedConfig, lan: IpAddr) -> Result<BTreeMap<String, String>> {
     let mut tagged = merged.map("tagged_addresses");
     let wan = address(merged, "advertise_addr_wan")?;

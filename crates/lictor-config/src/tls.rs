@@ -33,10 +33,6 @@ pub enum CertificateLoadError {
 
 impl PeerTls {
     /// Reads the certificates.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error that names the unreadable or invalid files.
     pub fn load(&self) -> std::result::Result<Certificates, CertificateLoadError> {
         let read = |key, path: &Path| {
             read_pem(path).map_err(|error| CertificateLoadError::Read(key, path.to_owned(), error))
@@ -137,8 +133,8 @@ fn cipher_suites(merged: &MergedConfig) -> Result<Vec<CipherSuite>> {
     Ok(allowed.into_iter().map(SupportedCipherSuite::suite).collect())
 }
 
-/// Returns the key exchange groups that `tls_ecdh_curves` allows in a section. Unsupported names are skipped, which can only
-/// restrict the list further.
+/// Returns the key exchange groups that `tls_ecdh_curves` allows in a section. Unsupported names are skipped. That is
+/// safe, because it never allows a group that the list does not name.
 fn ecdh_curves(section: &str, merged: &MergedConfig) -> Result<Vec<NamedGroup>> {
     const GROUPS: [(NamedGroup, &[&str]); 3] = [
         (NamedGroup::X25519, &["x25519"]),
@@ -351,10 +347,6 @@ fn auto_encrypt_ttl(merged: &MergedConfig) -> Result<Duration> {
 }
 
 /// Reads a PEM file, or concatenates all files in a directory and its subdirectories.
-///
-/// # Errors
-///
-/// Returns the I/O error if the directory or a file cannot be read.
 pub fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
     if !path.is_dir() {
         return fs::read(path);

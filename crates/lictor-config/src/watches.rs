@@ -48,10 +48,6 @@ pub struct HandlerCommand {
 
 impl WatchConfig {
     /// Parses a watch definition that has been checked against the schema.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message that describes the invalid setting.
     pub(crate) fn parse(value: &Value) -> Result<Self, String> {
         let text = |name: &str| value[name].as_str().unwrap_or_default().to_owned();
         let non_empty = |name: &str| Some(text(name)).filter(|text| !text.is_empty());

@@ -81,8 +81,9 @@ pub struct DueAclCommand {
 }
 
 impl AclCheck {
-    /// Returns the event that reports which command is due in `state`. It takes a few lookups. A secondary also skips
-    /// the expired tokens whose deletion has not arrived from its primary.
+    /// Returns the event that reports the next ACL command for the leader to propose: the creation of a built-in object, or the
+    /// deletion of expired tokens. It takes only a few lookups. A secondary datacenter creates nothing, and skips expired
+    /// global tokens, because their deletion is replicated from the primary.
     pub fn run(&self, state: &State, inputs: AclCheckInputs) -> Event {
         let is_secondary = self.config.is_secondary;
         let missing =
@@ -252,7 +253,7 @@ fn reap_command(state: &State, now_ns: u64, is_secondary: bool) -> Option<Comman
     let row = Some(acl_delete::Row::Token(expired.accessor.clone()));
     Some(Command::AclDelete(AclDelete {
         row,
-        keeps_acl_copies: false,
+        keeps_replicated_acls: false,
     }))
 }
 

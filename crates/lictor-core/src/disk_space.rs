@@ -30,7 +30,7 @@ const TRAILING_MIN_BYTES: u64 = 8 << 20;
 const LAGGING_FACTOR: u64 = 4;
 /// The most that is retained, unless a snapshot is even larger.
 const RETAINED_MAX_BYTES: u64 = 8 << 30;
-/// A load leaves this fraction of the base reserve for the values that the store still buffers.
+/// Loading a snapshot leaves this fraction of the base reserve free, for the values that the value store has not flushed yet.
 const LOAD_MARGIN_FRACTION: u64 = 8;
 /// Size of the unflushed changes that triggers a checkpoint flush, if there is enough space.
 const FLUSH_MAX_BYTES: u64 = 12 << 20;
@@ -100,11 +100,12 @@ impl DiskUsage {
         self.base_reserve_bytes() + self.checkpoint_bytes.min(REWRITE_MAX_BYTES)
     }
 
-    /// Returns the space for the values of a state that is being loaded. `log_bytes` of the Raft log are discarded after
-    /// the load, which may therefore borrow as much of the base reserve.
+    /// Returns the disk space that the values of a snapshot may use while it is loaded. `log_bytes` of the Raft log are
+    /// discarded after the load, so the load may borrow that much of the base reserve.
     ///
-    /// A server that crashes with many uncommitted entries cannot compact them. If they fill its disk and it then needs a
-    /// Raft snapshot, only that snapshot can free the space.
+    /// Without that loan, a server could get stuck. It crashes with a disk full of uncommitted entries, which cannot be
+    /// compacted. After the restart it needs a Raft snapshot, which would free their space, but it has no space to load the
+    /// snapshot.
     pub fn loadable_bytes(&self, log_bytes: u64) -> u64 {
         let base = self.base_reserve_bytes();
         let kept = self.reserve_bytes() - log_bytes.min(base) + base / LOAD_MARGIN_FRACTION;
@@ -140,8 +141,9 @@ impl DiskUsage {
     /// Returns the size that the ballast file should have. The file is released as late as possible, because a
     /// program that is still filling the disk would take its space too.
     ///
-    /// The file grows while the checkpoint lags. The log cannot be compacted before the checkpoint has caught up. If another
-    /// program filled the disk meanwhile, catching up would use the whole reserve, and no delete could be logged.
+    /// The file grows by the size of the entries that the checkpoint has not stored yet. The log cannot be compacted until the
+    /// checkpoint has stored them, and storing them takes space. If another program filled the disk first, the checkpoint would
+    /// use up the whole reserve, and clients could not even delete keys to free space.
     pub fn wanted_ballast_bytes(&self, status: DiskStatus) -> u64 {
         let base = self.base_ballast_bytes();
         if self.free_bytes < base / 2 {
@@ -153,7 +155,8 @@ impl DiskUsage {
             Some(growth) if status == DiskStatus::Ok => grown_by(growth),
             _ => 0,
         };
-        // The file gives no space to a program that fills the disk gradually.
+        // Do not shrink the file just because free space is falling. A program that fills the disk gradually would take every
+        // byte that the file gave up.
         grown_by(self.unflushed_bytes).min(affordable.max(self.ballast_bytes))
     }
 

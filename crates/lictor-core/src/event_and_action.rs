@@ -20,8 +20,9 @@ pub enum Event {
     /// An input that is passed unchanged to Raft, such as a peer message, a completed fsync or an applied
     /// index.
     Raft(Input),
-    /// A client command to append to the Raft log, which the leader of this term has checked. It is rejected in any other
-    /// term. Its caller receives exactly one result: from the apply stage, or through [`Action::CompleteProposal`].
+    /// A client command to append to the Raft log. This server checked it as the leader of the given term, so it is rejected if
+    /// the term has changed. Its caller receives exactly one result: from the apply stage, or through
+    /// [`Action::CompleteProposal`].
     Propose(Term, Proposal),
     /// A command that the leader derived from its state in the given term. It is rejected in any other term.
     ProposeInTerm(Term, Proposal),
@@ -34,14 +35,15 @@ pub enum Event {
     MembershipChanged(Arc<ClusterMembership>),
     /// The leader's expiry timers have been started, as [`Action::ArmTimers`] requested.
     TimersArmed(LeadershipEpoch),
-    /// The previous leader's timers have been continued; see [`crate::Timers::inherit`]. Holds the nodes that it found
-    /// silent.
+    /// This leader has taken over the remaining TTLs from the previous leader; see [`crate::Timers::inherit`]. Holds the nodes
+    /// that the previous leader had stopped hearing from, but had not yet declared failed.
     TimersInherited(LeadershipEpoch, Vec<SilentNode>),
     /// The deadline of an expiry timer has moved earlier, so the timers must be checked again.
     TimerDue,
     /// The health data for an autopilot run, as [`Action::CollectHealth`] requested.
     HealthCollected(LeadershipEpoch, Box<AutopilotInput>),
-    /// The collection of health data waits for the apply stage. The runtime, which receives the heartbeats, is running.
+    /// [`Action::CollectHealth`] is still waiting for the apply stage. Heartbeats are being received meanwhile, so autopilot
+    /// must not take the delay for a stall of this server.
     HealthPending(LeadershipEpoch),
     /// ACLs are enabled, so this server must initialize them and reap expired tokens while it is the leader.
     /// Sent at startup and after each configuration reload.
@@ -168,11 +170,11 @@ pub enum ProposeError {
     /// The proposal queue is full. Nothing was proposed.
     #[error("too many proposals in flight")]
     Overloaded,
-    /// The entry may or may not be committed, and repeating the write has not settled that.
+    /// The entry may or may not be committed, and retrying the write did not reveal which.
     #[error("outcome unknown: leadership changed")]
     OutcomeUnknown,
-    /// The leader cannot tell whether an earlier attempt was applied, and has proposed nothing. The sender turns this
-    /// into another attempt or into [`Self::OutcomeUnknown`].
+    /// The leader's record of recent writes does not reach back far enough to tell whether an earlier attempt was applied, so
+    /// it has proposed nothing. The sender either retries or reports [`Self::OutcomeUnknown`].
     #[error("the leader does not remember whether this write was applied")]
     Unverifiable,
     /// The disk is full or failing, or the state would exceed its quota. Nothing was proposed.

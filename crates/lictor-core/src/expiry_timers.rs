@@ -51,7 +51,8 @@ struct TimersInner {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Poll {
     pub(crate) now: MonoTime,
-    /// Lock queue entries are evicted only if they were due at this time.
+    /// Only lock queue entries that had expired by this time are evicted. It is earlier than `now` while renewals may be
+    /// waiting for the disk or the apply stage, so that an eviction does not overtake them.
     pub(crate) evict_by: MonoTime,
     /// Whether the leader may propose commands now.
     pub(crate) may_propose: bool,
@@ -85,10 +86,12 @@ impl Timers {
         }
     }
 
-    /// Continues the timers of the previous leader. Returns the event to send, or `None` if the hand-over is refused.
+    /// Shortens this leader's timers to the remaining TTLs that the previous leader has sent. Returns the event to send, or
+    /// `None` if the hand-over is refused.
     ///
-    /// A leader serves only after it has committed an entry. If the sender's entries directly precede this leader's, then
-    /// no other server has acknowledged a renewal in between.
+    /// The hand-over is accepted only if the sender's entries directly precede this leader's in the log. A third leader in
+    /// between could have acknowledged renewals that the sender does not know, and those sessions would expire early. Such a
+    /// leader would show in the log, because a leader serves only after it has committed an entry.
     pub fn inherit(
         &self,
         handover: &TimerHandover,

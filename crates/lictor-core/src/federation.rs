@@ -2,7 +2,8 @@
 //!
 //! * [`table`] is the replicated part: the datacenters, their cluster IDs and their servers. It is stored with the
 //!   membership, so a restart keeps it, and a snapshot file neither contains nor replaces it.
-//! * [`discovery`] runs on every server. It greets other datacenters, and proposes the changes of the table.
+//! * [`discovery`] runs on every server. It sends heartbeats (*greetings*) to other datacenters, and proposes changes of the
+//!   table.
 //! * [`link`] holds what a server has observed of one datacenter: liveness and round-trip time. It stays in memory.
 //!
 //! `docs/internals/federation.md` describes the protocol.

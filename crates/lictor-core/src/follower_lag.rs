@@ -1,7 +1,7 @@
 //! Decides whether a follower trails its leader by too much to serve requests from its own state.
 //!
-//! The leader's probes carry its applied index. The comparison is with that index and not with the commit index, so an
-//! entry that takes long on every server makes no follower lag.
+//! The leader's probes carry its applied index, which the follower compares with its own. The commit index would not do: an
+//! entry that is slow to apply on every server would then make all followers count as lagging.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use lictor_proto::LogIndex;
 
 /// The time by which a follower may trail. It is just under two intervals between probes.
 const LAG_MAX: Duration = Duration::from_millis(450);
-/// Maximum number of indexes that are tracked. Beyond it, the newest stands for all later ones.
+/// Maximum number of the leader's indexes that are tracked. At the limit, a new index overwrites the newest one and keeps its
+/// time.
 const TARGETS_MAX: usize = 16;
 
 /// The leader's applied indexes that this server has not reached, each with the time at which it learned of it.
@@ -18,8 +19,11 @@ const TARGETS_MAX: usize = 16;
 pub struct FollowerLag(VecDeque<(LogIndex, Duration)>);
 
 impl FollowerLag {
-    /// Counts this server as trailing from the time `since`, until it has applied `leader_applied`. Call it before the first
-    /// probe of a term if the log has been busy since then. For example, a leader gets no probes while its disk stalls.
+    /// Counts this server as trailing since the time `since`, until it has applied `leader_applied`.
+    ///
+    /// Call it for the first probe of a term if a write to the log has been in progress since `since`. For example, a leader's
+    /// disk stalls, and another server is elected. The old leader received no probes while it led, so its lag would otherwise
+    /// count only from the new leader's first probe.
     pub fn backdate(&mut self, leader_applied: LogIndex, since: Duration) {
         self.0.retain(|(_, learned_at)| *learned_at < since);
         self.0.truncate(TARGETS_MAX - 1);

@@ -63,8 +63,8 @@ pub use membership::health::{
     former_servers,
 };
 pub use membership::local_member::{
-    DUPLICATE_REMEDY, DuplicateProcess, JoinObstacle, JoinSettings, Link, LocalMember, MEMBER_TICK,
-    MemberContext, MemberEffect, PeerProcesses,
+    CLONE_REMEDY, ClonedProcess, JoinObstacle, JoinSettings, Link, LocalMember, MEMBER_TICK, MemberContext,
+    MemberEffect, PeerProcesses,
 };
 pub use membership::survey::Survey;
 pub use membership::{ALIVE_WITHIN, FAILURE_TIMEOUT_MIN, UNREACHABLE_AFTER};

@@ -21,8 +21,9 @@ use std::time::Duration;
 
 /// A server is considered alive if its last contact is more recent than this.
 pub const ALIVE_WITHIN: Duration = Duration::from_secs(1);
-/// The default and the minimum of the failure timeout: the silence after which a server or client agent is declared
-/// failed. Its sessions are invalidated with it, so it covers a network blip and an agent's move to another server.
+/// The default and the minimum of the failure timeout: the silence after which a server or client agent is declared failed. A
+/// failure invalidates the node's sessions, so the timeout must outlast a brief network outage and an agent's move to another
+/// server.
 pub const FAILURE_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
 /// A server is reported as unreachable to operators after this silence.

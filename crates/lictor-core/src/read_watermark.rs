@@ -28,24 +28,12 @@ pub struct Watermarks {
 /// Storage for a [`ReadWatermark`]. Its writes must survive a process crash, but need not be synced.
 pub trait WatermarkStore: fmt::Debug + Send + Sync {
     /// Stores the watermarks.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if they cannot be written.
     fn write_watermarks(&self, watermarks: &Watermarks) -> io::Result<()>;
 
     /// Stores the members' acknowledged log positions.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the positions cannot be written.
     fn write_acknowledged(&self, acknowledged: &AckedPositions) -> io::Result<()>;
 
     /// Makes all earlier writes survive a power loss.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the store cannot be synced.
     fn sync(&self) -> io::Result<()>;
 }
 

@@ -1,14 +1,16 @@
-//! Every server's memory of the writes that it has applied recently. With it, a leader applies a repeated write once.
+//! Deduplicates retried writes. Every server keeps a memory of the writes that it has applied recently, and the leader consults
+//! its own before it proposes a write.
 //!
-//! The memory is not replicated state, and apply never reads it. It is complete above its *floor*, a log index. Each
-//! attempt names an index that was committed before its write was first sent. The leader proposes an attempt only if
+//! The memory is not replicated state, and the state machine never reads it. It has every write above its *floor*, a log index
+//! that rises as old writes are forgotten. Each attempt of a write carries `since`, an index that was committed before the
+//! write was first sent. The leader proposes an attempt only if
 //!
-//! * that index is not below the floor, so that the memory covers every entry that the write can have;
+//! * `since` is not below the floor, so that the memory would have the write if it had been applied;
 //! * the write is neither in the memory nor in flight;
-//! * it is still the leader of the term in which it checked. It had applied all entries of earlier terms by then.
+//! * it is still the leader of the term in which it made these checks. By then, it had applied all entries of earlier terms.
 //!
-//! A duplicate that is delayed until its write is forgotten fails the first condition. Another server's memory can raise
-//! the index of an attempt: see [`RecentWrites::absent_through`].
+//! A duplicate that arrives after its write has been forgotten fails the first condition, and so is never applied twice. If
+//! another server remembers more, the leader can continue with a higher `since`: see [`RecentWrites::absent_through`].
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -21,17 +23,19 @@ use crate::ProposeError;
 
 /// Time for which a write is remembered, unless a limit on the size is reached first.
 const RETENTION: Duration = Duration::from_secs(30);
-/// Limit on the memory for the IDs. It holds about 580,000.
+/// Limit on the memory for the IDs. That is enough for about 580,000 writes.
 const IDS_MAX_BYTES: usize = 16 << 20;
 /// Limit on the size of the outcomes that are not a plain `true` or `false`.
 const OUTCOMES_MAX_BYTES: usize = 16 << 20;
-/// Number of writes that are forgotten together. It fills a hash table of 8,192 slots.
+/// Maximum number of writes in one generation, a group of writes that are forgotten together. It fills a hash table of 8,192
+/// slots.
 const GENERATION_WRITES: usize = 7168;
 /// Time after which a generation accepts no more writes.
 const GENERATION_SPAN: Duration = Duration::from_secs(5);
 /// Size of the outcomes at which a generation accepts no more writes.
 const GENERATION_OUTCOME_BYTES: usize = 1 << 20;
-/// The least that a generation counts against [`IDS_MAX_BYTES`], which bounds the tables that one lookup searches.
+/// The minimum size that a generation counts against [`IDS_MAX_BYTES`]. This bounds the number of generations, each of which a
+/// lookup may have to search.
 const GENERATION_MIN_BYTES: usize = 16 << 10;
 
 /// The log index of a write's entry, and its result.
@@ -65,7 +69,8 @@ pub struct RecentWrites {
     outcome_bytes: usize,
 }
 
-/// Writes with neighbouring indexes. The IDs are hashes that no client can choose, so a weak hash function suffices.
+/// A group of consecutive writes that are forgotten together. Clients cannot choose write IDs, so the maps can use a fast hash
+/// function without risking collision attacks.
 #[derive(Debug)]
 struct Generation {
     first: LogIndex,
@@ -88,18 +93,19 @@ enum Kind {
     Bool(bool),
     /// The outcome is that of a successful transaction, and is in [`Generation::outcomes`] until it is discarded.
     Transaction,
-    /// Any other outcome, which is stored in the same way.
+    /// Any other outcome. It is also in [`Generation::outcomes`] until it is discarded.
     Other,
 }
 
 impl RecentWrites {
-    /// Decides about an attempt of the write `id`, whose sender knew `since` to be committed. `commit` is the leader's
-    /// commit index.
+    /// Decides whether the leader may propose an attempt of the write `id`. `since` is an index that was committed before the
+    /// write was first sent, and `commit` is the leader's commit index.
     pub fn admit(&mut self, id: WriteId, since: LogIndex, commit: LogIndex) -> Admission {
         if let Some(result) = self.find(id, since) {
             Admission::Applied(result)
         } else if !self.covers(since) || since > commit {
-            // An index above the commit index is from another history, for example from before `lictor recover`.
+            // `since` can exceed the commit index only if it comes from another log, for example the one before
+            // `lictor recover`.
             Admission::Unverifiable
         } else if self.in_flight.insert(id) {
             Admission::Claimed
@@ -108,13 +114,13 @@ impl RecentWrites {
         }
     }
 
-    /// Returns whether the memory is complete above `since`.
+    /// Returns whether every write that was applied above the index `since` is still remembered.
     pub fn covers(&self, since: LogIndex) -> bool {
         since >= self.floor
     }
 
-    /// Returns an index such that no entry above `since` and up to that index has the write `id`. Returns `None` if the write
-    /// was applied, or if the memory cannot tell.
+    /// Returns the index up to which the write `id` has certainly not been applied, given that it is not at or below `since`.
+    /// Returns `None` if the write was applied, or if this server does not remember all writes above `since`.
     pub fn absent_through(&self, id: WriteId, since: LogIndex) -> Option<LogIndex> {
         (self.covers(since) && self.find(id, since).is_none()).then_some(self.end)
     }
@@ -124,7 +130,8 @@ impl RecentWrites {
         self.end = self.end.max(index);
     }
 
-    /// Ends the claim on a write. If it was applied, [`Self::record`] must have been called.
+    /// Marks a write as no longer in flight, which lets a retry proceed. If the write was applied, call [`Self::record`] first,
+    /// or the retry would apply it again.
     pub fn release(&mut self, id: WriteId) {
         self.in_flight.remove(&id);
     }
@@ -153,7 +160,8 @@ impl RecentWrites {
         }
     }
 
-    /// Records that the entries up to `index` were not applied one by one: at startup, or after a Raft snapshot.
+    /// Records that the writes up to `index` are unknown, because this server has loaded their result at startup or from a Raft
+    /// snapshot instead of applying them.
     pub fn skip_to(&mut self, index: LogIndex) {
         self.floor = self.floor.max(index);
     }
@@ -177,7 +185,7 @@ impl RecentWrites {
         }
     }
 
-    /// Returns the approximate size of the memory.
+    /// Returns the approximate number of bytes that the remembered writes use.
     pub fn len_bytes(&self) -> usize {
         self.id_bytes + self.generations.back().map_or(0, Generation::id_bytes) + self.outcome_bytes
     }

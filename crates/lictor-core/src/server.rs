@@ -41,7 +41,8 @@ const BATCH_BYTES: usize = 4 << 20;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time that a leader waits for a leadership transfer during shutdown.
 const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
-/// A longer time without a leader does not count towards the removal of a failed agent.
+/// A period without a leader counts as an outage if it lasts this long. Outages do not count towards the time after which a
+/// failed agent is deregistered.
 const OUTAGE_MIN: Duration = Duration::from_secs(3);
 
 /// Interval between autopilot runs.
@@ -96,7 +97,8 @@ pub struct Server<R: LogReader> {
 struct LeaderState {
     /// Whether [`Action::ArmTimers`] has been emitted to start the expiry timers.
     is_arm_requested: bool,
-    /// The in-flight ReadIndex request that verifies leadership, and its start. That becomes `confirmed_at` when it succeeds.
+    /// The in-flight ReadIndex request that verifies leadership, and its start. The start time becomes `confirmed_at` when the
+    /// request succeeds.
     verify_request: Option<(ReadId, MonoTime)>,
     confirmed_at: Option<MonoTime>,
     /// Last log index and size in bytes of each unapplied batch of the leader's own proposals, such as
@@ -119,7 +121,8 @@ struct LeaderState {
 }
 
 impl LeaderState {
-    /// Returns whether the next autopilot run may start. A run that waits for the apply stage does not count as a stall.
+    /// Returns whether the next autopilot run may start. While a due run only waits for the apply stage, autopilot is marked as
+    /// running, so that it does not take the wait for a stall of this server.
     fn is_autopilot_due(&mut self, applied: LogIndex, now: Duration) -> bool {
         let Some((at, after)) = self.next_autopilot_run else {
             return false;
@@ -293,8 +296,8 @@ impl<R: LogReader> Server<R> {
                 self.next_tick += self.tick;
             }
         }
-        // The ticks after the one that was due are dropped: a stalled leader must not mistake its own stall for unresponsive
-        // followers.
+        // If still more ticks have elapsed, this server was stalled. Drop them: a leader that counted them would conclude that
+        // its followers had stopped responding, and would step down.
         if self.now >= self.next_tick {
             self.next_tick = self.now + self.tick;
         }
@@ -427,7 +430,8 @@ impl<R: LogReader> Server<R> {
         let old = std::mem::take(&mut self.leader_state);
         let retired = manager.map(|manager| RetiredTimers {
             manager,
-            // A stopping server exits before it could reach its successor.
+            // A server that is shutting down hands over no timers, because it exits before it could send them to the next
+            // leader.
             reign: old.reign.filter(|_| role != Role::Stopping),
             silent_nodes: old.autopilot.into_silent_nodes(),
         });
@@ -435,7 +439,8 @@ impl<R: LogReader> Server<R> {
             self.reject(id, ProposeError::NoLeader);
         }
         self.set_role(role);
-        // This follows the new role, so that no heartbeat is acknowledged after the hand-over.
+        // Hand the timers over only after the role has changed. Otherwise this server could still acknowledge an agent's
+        // heartbeat that the next leader would never learn of.
         self.actions
             .extend(retired.map(Box::new).map(Action::RetireTimers));
     }

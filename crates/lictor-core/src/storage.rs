@@ -59,17 +59,9 @@ pub trait CheckpointStore: Send + 'static {
 
     /// Replaces the whole checkpoint with `state`, durably and atomically. Keeps the current membership if
     /// `members` is `None`. Returns the durable applied index.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::write`].
     fn install(&mut self, state: &State, members: Option<&[u8]>) -> Result<LogIndex, CheckpointError>;
 
     /// Makes all written batches durable. Returns the applied index that is guaranteed to survive a restart.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::write`].
     fn flush(&mut self) -> Result<LogIndex, CheckpointError>;
 
     /// Returns the store for large values, or `None` if they stay in memory. The caller makes a value durable there
@@ -89,10 +81,6 @@ pub trait CheckpointStore: Send + 'static {
     }
 
     /// Suspends or resumes background work that needs temporary disk space.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::write`].
     fn conserve_space(&mut self, _is_conserving: bool) -> Result<(), CheckpointError> {
         Ok(())
     }
@@ -105,18 +93,10 @@ pub trait CheckpointStore: Send + 'static {
 /// The file system that holds the data directory.
 pub trait Volume: std::fmt::Debug + Send + Sync {
     /// Returns the total and free space and the size of the ballast file. The other fields are 0.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file system cannot be queried.
     fn usage(&self) -> io::Result<DiskUsage>;
 
     /// Allocates the ballast file, which holds space for the time when the disk is full, or releases it if
     /// `bytes` is 0.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the space cannot be allocated or released.
     fn set_ballast(&self, bytes: u64) -> io::Result<()>;
 }
 
@@ -124,16 +104,8 @@ pub trait Volume: std::fmt::Debug + Send + Sync {
 /// server agreed to.
 pub trait BootstrapStore: Send + Sync + 'static {
     /// Returns the record that was saved last, if any.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the record cannot be read.
     fn load(&self) -> io::Result<Option<BootstrapRecord>>;
 
     /// Saves the record, or clears it if `None`. The change is durable when this returns.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the record cannot be persisted.
     fn save(&self, record: Option<&BootstrapRecord>) -> io::Result<()>;
 }

@@ -1,4 +1,4 @@
-//! The timers of a leader that has been deposed, on their way to its successor.
+//! Builds the messages in which a deposed leader sends the remaining TTLs of sessions and leases to the next leader.
 
 use std::time::Duration;
 
@@ -19,13 +19,14 @@ pub struct RetiredTimers {
     pub(crate) silent_nodes: Vec<(String, Duration)>,
 }
 
-/// The last moment at which a leader was verified.
+/// A leader's position at the last moment at which a quorum confirmed its leadership.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Reign {
     pub(crate) term: Term,
     pub(crate) applied: LogIndex,
     pub(crate) verified_at: MonoTime,
-    /// The time before which no fair lock's renewal was still waiting for this leader's disk or apply stage.
+    /// The time at which the leases of fair locks are measured. Later renewals may still have been waiting for this leader's
+    /// disk or apply stage, and that wait must not count against the leases.
     pub(crate) evict_by: MonoTime,
 }
 
@@ -42,7 +43,7 @@ impl RetiredTimers {
         let Some(reign) = self.reign else {
             return Vec::new();
         };
-        // An agent may have returned since the last autopilot run.
+        // Leave out the agents that have sent a heartbeat since the last autopilot run found them silent.
         let silent = self
             .silent_nodes
             .iter()

@@ -1,4 +1,4 @@
-//! The sender's rules for repeating a write. Servers and client agents share them.
+//! The sender's rules for retrying a write. Servers and client agents share them.
 //!
 //! ```text
 //! start ──> attempt ── completed ───────────────> respond
@@ -7,33 +7,35 @@
 //!   │         └─ refused ───> respond             (unknown, if in doubt)
 //! ```
 //!
-//! A write is *in doubt* once an attempt may have arrived without its response. That attempt can still take effect, so
-//! only a result from the log ends the doubt. [`RecentWrites`](crate::RecentWrites) is the leader's half.
+//! A write is *in doubt* once an attempt may have arrived but its response is missing. That attempt can still take effect
+//! later, so only the result of a log entry ends the doubt. A write in doubt is retried only if it has an *identity*: a write
+//! ID and a log index by which the leader recognizes the retry. See [`RecentWrites`](crate::RecentWrites).
 
 use lictor_proto::LogIndex;
 
 /// The attempts of one write.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct WriteAttempts {
-    /// The bound of [`Attempt::Identified`], or `None` if the write has no identity.
+    /// The index that is sent as `since` in [`Attempt::Identified`], or `None` if the write is sent without an ID.
     since: Option<LogIndex>,
     /// Whether another process chose `since`. It may have sent attempts that this process does not know.
     is_relayed: bool,
     /// The number of attempts that may have had an effect, including one that is in flight.
     arrived: u32,
     has_lost_attempt: bool,
-    /// Set once an attempt has decided the write.
+    /// The final status, once the write has completed or been abandoned.
     decided: Option<WriteStatus>,
 }
 
 /// The way in which to send an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Attempt {
-    /// Without an identity. The write cannot be repeated if this attempt is lost.
+    /// Without a write ID. The leader could not recognize a retry, so the write is not retried if this attempt is lost.
     Unidentified,
-    /// With the identity of the write.
+    /// With a write ID, by which the leader recognizes a retry.
     Identified {
-        /// An index that was committed before any attempt that may have arrived was sent.
+        /// A log index that was already committed before the write could first have reached a leader. Any entry of the write is
+        /// above it.
         since: LogIndex,
         /// The number of earlier attempts that may have arrived.
         earlier: u32,
@@ -69,16 +71,17 @@ pub enum Verdict {
 pub enum WriteStatus {
     /// No attempt has had an effect, or ever will.
     NotApplied,
-    /// An attempt may have an effect, and another can find out.
+    /// An attempt may have been applied. A retry can find out whether it was.
     InDoubt,
     /// The result is known.
     Completed,
-    /// An attempt may have an effect, and another would not find out.
+    /// An attempt may have been applied, and no retry can find out. The client gets an unknown outcome.
     Abandoned,
 }
 
 impl WriteAttempts {
-    /// Continues the attempts of another process. `is_repeat` tells whether that process is in doubt.
+    /// Creates the state of a write that another process, such as a client agent, has forwarded to this one. `is_repeat` tells
+    /// whether an earlier attempt of that process may have been applied.
     pub fn relayed(since: LogIndex, is_repeat: bool) -> Self {
         Self {
             since: Some(since),
@@ -132,7 +135,7 @@ impl WriteAttempts {
         self.has_lost_attempt
     }
 
-    /// Returns whether another process has chosen the identity of the write.
+    /// Returns whether another process has forwarded the write to this one, and has chosen its ID and `since` index.
     pub fn is_relayed(&self) -> bool {
         self.is_relayed
     }
@@ -167,7 +170,7 @@ mod tests {
         assert_eq!(attempts.start(Some(LogIndex(7))), Some(identified(7, 0)));
         assert_eq!(attempts.finish(AttemptEnd::Lost), Verdict::Retry);
         assert_eq!(attempts.start(Some(LogIndex(9))), Some(identified(7, 1)));
-        // That attempt was cancelled, so it counts as lost.
+        // The second attempt was never finished, as if it had been cancelled, so it counts as lost.
         assert_eq!(attempts.start(Some(LogIndex(9))), Some(identified(7, 2)));
         assert_eq!(attempts.finish(AttemptEnd::Completed), Verdict::Respond);
     }

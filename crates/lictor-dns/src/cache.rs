@@ -33,7 +33,7 @@ type LookupResult = Result<Arc<Found>, LookupError>;
 #[derive(Default)]
 pub(crate) struct LookupCache {
     entries: Mutex<Entries>,
-    /// Whether `acl.down_policy` forbids last answers.
+    /// Whether `acl.down_policy` forbids serving a cached answer while no server is reachable.
     denies_without_server: bool,
 }
 
@@ -42,7 +42,7 @@ struct Entries {
     by_lookup: HashMap<DnsLookup, Entry>,
     /// Estimated memory of the entries and results that were added since the last sweep.
     added_bytes: usize,
-    /// When a server last rejected the agent's token. That ends the earlier answers for all names.
+    /// When a server last rejected the agent's DNS token. No answer that was cached before then is served, for any name.
     denied_at: Option<Instant>,
 }
 
@@ -59,7 +59,7 @@ struct Entry {
 struct LastAnswer {
     found: Arc<Found>,
     received: Instant,
-    /// The state generation when its lookup began.
+    /// The node's state generation when the lookup began. A snapshot restore changes the generation, and invalidates the answer.
     generation: u64,
     len_bytes: usize,
 }
@@ -103,7 +103,8 @@ impl LookupCache {
         let len_bytes = result.as_ref().map_or(0, |found| estimated_bytes(found));
         let mut entries = self.entries.lock();
         entries.added_bytes += len_bytes;
-        // A prepared query can also fail for its own token or its template, and another datacenter has its own tokens.
+        // Record that the server has rejected the agent's token. Two kinds of failure do not show that: a prepared
+        // query can fail because of its own token or template, and another datacenter has different tokens.
         if lookup.datacenter.is_empty()
             && result.as_ref().is_err_and(|error| !error.is_unavailable())
             && !matches!(lookup.subject, Some(Subject::PreparedQuery(_)))

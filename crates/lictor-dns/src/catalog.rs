@@ -25,7 +25,8 @@ use crate::settings::ttl_secs;
 const FORWARDED_MAX: usize = 1024;
 /// Maximum size of the instances in a response to a client agent. A larger result is truncated to a random subset.
 const REPLY_MAX_BYTES: usize = 1024 * 1024;
-/// The same limit for a failover from another datacenter, whose result may be returned over HTTP.
+/// Replaces [`REPLY_MAX_BYTES`] when another datacenter's prepared query fails over to this one. It is larger, because
+/// that result may be returned over HTTP.
 const FAILOVER_REPLY_MAX_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of reverse lookups that run at once, and separately of template queries. The former scan the
 /// catalog and the latter compile a regular expression, so they run on blocking threads.
@@ -49,7 +50,7 @@ pub(crate) struct Found {
     pub(crate) instances: Vec<Instance>,
     /// The datacenter of the instances, if it is another one.
     pub(crate) datacenter: Option<String>,
-    /// The query that is to be executed in other datacenters, because this one has no instance. It comes with its token.
+    /// A prepared query that has found no local instance and must fail over to other datacenters, with the token to use there.
     failover: Option<Box<(lictor_query::Service, String)>>,
     /// Whether the name has no instances, but a name below it has. NXDOMAIN would deny that name too (RFC 8020).
     pub(crate) has_descendants: bool,
@@ -70,7 +71,8 @@ pub(crate) struct Instance {
     pub(crate) service: Option<Arc<ServiceRow>>,
     /// The weight of the SRV record.
     pub(crate) weight: u16,
-    /// Set only for another datacenter's failover, which returns whole rows.
+    /// The instance's health checks. Set only when another datacenter's prepared query fails over to this one, because
+    /// that may have to return them over HTTP.
     pub(crate) checks: Option<Vec<CheckRow>>,
 }
 
@@ -115,7 +117,8 @@ pub(crate) struct Catalog {
     tokens: Option<Arc<Tokens>>,
     resolver: Option<TokenResolver>,
     forwarded: Semaphore,
-    /// Limits a client agent's lookups in other datacenters, so that one that is cut off leaves room for local names.
+    /// Limits a client agent's concurrent lookups in other datacenters. Lookups in an unreachable datacenter would
+    /// otherwise use up the capacity for local names.
     forwarded_distant: Semaphore,
     reverse_lookups: Arc<Semaphore>,
     template_queries: Arc<Semaphore>,
@@ -206,7 +209,8 @@ impl Catalog {
             .forward_dns_lookup(&self.leaving(lookup.clone()).await)
             .await;
         let found = from_reply(reply.ok_or(LookupError::NoServer)?)?;
-        // A server of release 0.1.0 has looked in its own datacenter, and knows no other.
+        // A server of release 0.1.0 ignores the datacenter in a lookup, and returns its own instances without naming a
+        // datacenter. Treat that as no result.
         Ok(if found.datacenter.is_some() {
             found
         } else {
@@ -246,7 +250,8 @@ impl Catalog {
 
     async fn lookup_in_other_datacenter(&self, lookup: &DnsLookup) -> Result<Found, LookupError> {
         let Some(datacenter) = self.node.datacenter(&lookup.datacenter) else {
-            // A server that has not received its state yet must not deny that the datacenter exists.
+            // The datacenter is unknown. Wait for a stale read first, which fails on a new server that has no state
+            // yet. Such a server must not respond with NXDOMAIN for a datacenter that exists.
             self.node.read(Consistency::Stale).await?;
             return Ok(Found::default());
         };
@@ -499,7 +504,8 @@ impl Instance {
         }
     }
 
-    /// Converts the instance for another agent. Except in a failover, it omits the service's fields that no record contains.
+    /// Converts the instance for another agent. Omits the service's fields that no DNS record needs, unless the
+    /// instance is for the failover of a prepared query.
     fn to_message(&self) -> DnsInstance {
         DnsInstance {
             node: Some((*self.node).clone()),

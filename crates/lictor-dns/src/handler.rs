@@ -267,7 +267,8 @@ impl Exchange<'_> {
         })
     }
 
-    /// Returns whether another datacenter of this name may exist. A lookup in an unknown one succeeds without naming it.
+    /// Returns whether another datacenter of this name may exist. It makes a trial lookup there: for an unknown
+    /// datacenter, that succeeds with no datacenter in its result. After an error, the datacenter may exist.
     async fn is_known(&self, datacenter: &str) -> bool {
         let lookup = DnsLookup {
             datacenter: datacenter.to_owned(),

@@ -28,7 +28,7 @@ pub(crate) struct RecordBuilder<'a> {
     /// The configured domain that contains `owner`.
     pub(crate) domain: &'a Name,
     pub(crate) datacenter: &'a str,
-    /// Whether instances have their WAN addresses.
+    /// Whether to use the instances' WAN addresses (`translate_wan_addrs`).
     pub(crate) is_translated: bool,
     pub(crate) settings: &'a Settings,
     /// The number of answers beyond which the response is trimmed. One more is built, to show that it was.
@@ -281,7 +281,8 @@ impl RecordBuilder<'_> {
         let node = &instance.node;
         let tagged = tags.iter().filter_map(|tag| node.tagged_addresses.get(*tag));
         let text = of_service.or_else(|| tagged.chain([&node.address]).find(|text| !text.is_empty()))?;
-        // A resolver without `translate_wan_addrs` would get another address for the node's name.
+        // An SRV record for a translated address gets an `addr` name that encodes the address. With the node's name, a
+        // resolver that asks an agent without `translate_wan_addrs` would get the LAN address.
         let has_own_name = of_service.is_some() || self.is_translated && *text != node.address;
         match text.parse().map(|ip: IpAddr| ip.to_canonical()) {
             Err(_) => Some(Address::Host(text)),

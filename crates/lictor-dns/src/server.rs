@@ -26,10 +26,6 @@ pub struct Listener {
 
 impl Listener {
     /// Binds both sockets. Port 0 selects a free port.
-    ///
-    /// # Errors
-    ///
-    /// Fails if either socket cannot be bound.
     pub async fn bind(address: SocketAddr) -> io::Result<Self> {
         let tcp = TcpListener::bind(address).await?;
         let address = tcp.local_addr()?;
@@ -54,10 +50,6 @@ pub struct Server {
 
 impl Server {
     /// Serves queries on `listeners`, of which there may be none. Must be called within a tokio runtime.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a thread cannot be spawned.
     pub fn start(listeners: Vec<Listener>, handler: Handler) -> io::Result<Self> {
         let mut server = Self {
             handler: Arc::new(handler),

@@ -167,10 +167,6 @@ pub enum RegexError {
 }
 
 /// Compiles an untrusted regular expression in Go's syntax, with size and nesting limits.
-///
-/// # Errors
-///
-/// Fails if the pattern is invalid or exceeds a limit.
 pub fn compile_regex(text: &str) -> Result<Regex, RegexError> {
     compile_regex_with_budget(text, MAX_REGEX_BYTES)
 }

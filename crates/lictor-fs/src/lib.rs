@@ -18,10 +18,6 @@ const TEMP_SUFFIX: &str = ".new";
 ///
 /// The temporary file is `path` with `.new` appended, so a path must have only one writer at a time. A crash
 /// or an error can leave that file behind, and the next write reuses it.
-///
-/// # Errors
-///
-/// Returns any I/O error from writing the temporary file or from [`persist`].
 pub fn write_atomic(path: &Path, contents: &[u8]) -> io::Result<()> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(TEMP_SUFFIX);
@@ -59,10 +55,6 @@ pub fn persist_user_file(file: &File, temp_path: &Path, path: &Path) -> io::Resu
 }
 
 /// Fsyncs the directory that contains `path`, which makes the creation, renaming or removal of `path` durable.
-///
-/// # Errors
-///
-/// Returns the I/O error from opening or fsyncing the directory.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     File::open(parent.unwrap_or(Path::new(".")))?.sync_all()

@@ -12,10 +12,6 @@ use super::{DEPTH_MAX, Error, Kind, Position, Setting, Value};
 const EXCERPT_CHARS_MAX: usize = 16;
 
 /// Parses an HCL document, or a JSON document if the input starts with `{`.
-///
-/// # Errors
-///
-/// Returns the first syntax error, with its position and the expected input.
 pub fn parse(text: &str) -> Result<Vec<Setting>, Error> {
     let text = text.replace("\r\n", "\n");
     let start = Position { line: 1, column: 1 };

@@ -46,13 +46,14 @@ pub enum Caller {
     Unix,
     /// Another agent that forwards the request. It has already applied its own HTTP configuration.
     Agent {
-        /// The node name of the agent that the API client has contacted. In another datacenter, it is `NODE.DATACENTER`.
+        /// The node name of the agent that the API client has contacted. For an agent of another datacenter, it is
+        /// `NODE.DATACENTER`.
         node: Arc<str>,
         /// Whether the agent may learn or change the cluster keys.
         may_exchange_keys: bool,
         /// The kind of process that has sent the request. A server that lags forwards requests like a client agent.
         peer: lictor_node::TunnelPeer,
-        /// Set if the request comes from another datacenter, also if a server that lags has passed it on.
+        /// Set if the request started in another datacenter, even if a lagging server of this datacenter has forwarded it since.
         foreign: Option<Arc<ForeignOrigin>>,
     },
 }
@@ -60,9 +61,9 @@ pub enum Caller {
 /// The other datacenter from which a request comes.
 #[derive(Debug, Hash)]
 pub struct ForeignOrigin {
-    /// Its name, from the handshake.
+    /// The datacenter's name, from the peer handshake.
     pub datacenter: Arc<str>,
-    /// The IP address of its server, if that server has sent the request directly.
+    /// The IP address of the remote server. `None` if a server of this datacenter has forwarded the request since.
     pub address: Option<IpAddr>,
 }
 
@@ -72,8 +73,8 @@ impl Caller {
         matches!(self, Self::Agent { .. })
     }
 
-    /// Returns whether a member of this cluster has admitted the request, so that this server's restrictions on its own HTTP
-    /// clients do not apply.
+    /// Returns whether another agent of this datacenter has forwarded the request. That agent has applied its own
+    /// restrictions on HTTP clients, such as blocked endpoints, so this server does not apply them again.
     pub fn is_member(&self) -> bool {
         self.peer()
             .is_some_and(|peer| peer != lictor_node::TunnelPeer::ForeignServer)

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 #[derive(Debug)]
 pub struct UnreadBody {
     body: Option<Incoming>,
-    /// The whole body, in place of `body`. Boxed to keep other requests small.
+    /// The whole body, if it has been read into memory already. It then replaces `body`. Boxed to keep other requests small.
     buffered: Option<Box<Bytes>>,
     /// Whether the client sent `Expect` and is waiting for `100 Continue`. Such a body is not drained,
     /// because reading it would make the client start the upload.

@@ -58,10 +58,6 @@ impl Drop for LoadGuard {
 impl Workers {
     /// Starts one worker per CPU, or a single one for a client agent. That worker also drives the agent's
     /// upstream connections, because passing a request between threads costs more than forwarding it.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a thread or its runtime cannot be created.
     pub fn start(is_client_agent: bool) -> io::Result<Self> {
         let cpus = thread::available_parallelism().map_or(1, NonZero::get);
         let count = if is_client_agent { 1 } else { cpus };

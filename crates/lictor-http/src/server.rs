@@ -66,10 +66,6 @@ pub struct Handle {
 
 /// Starts the HTTP server. Must be called within a tokio runtime, which accepts the connections. Dedicated
 /// worker threads serve them.
-///
-/// # Errors
-///
-/// Returns an error if a thread cannot be spawned.
 pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<Handle> {
     let workers = Workers::start(api.node.is_client())?;
     let Api {

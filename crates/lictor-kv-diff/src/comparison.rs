@@ -85,10 +85,6 @@ pub struct Comparison<W, C> {
 
 impl<E: From<UnsortedError>, W: Listing<Error = E>, C: Listing<Error = E>> Comparison<W, C> {
     /// Reads the first entry of each list.
-    ///
-    /// # Errors
-    ///
-    /// Returns the error of either list.
     pub async fn new(mut wanted: W, mut current: C) -> Result<Self, E> {
         Ok(Self {
             next_wanted: wanted.next().await?,

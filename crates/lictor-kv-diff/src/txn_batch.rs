@@ -24,11 +24,7 @@ impl TxnBatch {
         }
     }
 
-    /// Adds an operation. If it does not fit, it starts a new batch, and the full one is returned as by [`Self::take`].
-    ///
-    /// # Errors
-    ///
-    /// Fails if the operation cannot be serialized.
+    /// Adds an operation. If it does not fit, returns the full batch as [`Self::take`] would, and starts a new batch with it.
     pub fn push(&mut self, op: &impl Serialize) -> Result<Option<Vec<u8>>, serde_json::Error> {
         let json = serde_json::to_vec(op)?;
         let fits =

@@ -33,7 +33,7 @@ enum AccessControl {
     },
 }
 
-/// Returns the datacenter from which the target copies its ACLs, if there is one.
+/// Returns the datacenter from which the target replicates its ACLs, if there is one.
 pub(crate) async fn acl_primary(target: &mut RemoteStore) -> Result<Option<String>, StepError> {
     let status = get(target, ApiRequest::get("acl/replication"))
         .await?

@@ -9,31 +9,15 @@ pub type Shutdown = Pin<Box<dyn Future<Output = ()>>>;
 /// The output and the signals of the process that runs the mirror.
 pub trait Console {
     /// Writes one line of output, which may be buffered.
-    ///
-    /// # Errors
-    ///
-    /// Returns the I/O error if the write fails.
     fn line(&mut self, text: &str) -> io::Result<()>;
 
     /// Writes one line of output and flushes it.
-    ///
-    /// # Errors
-    ///
-    /// Returns the I/O error if the write fails.
     fn flush_line(&mut self, text: &str) -> io::Result<()>;
 
     /// Writes a warning of one line.
-    ///
-    /// # Errors
-    ///
-    /// Returns the I/O error if the write fails.
     fn warn(&mut self, text: &str) -> io::Result<()>;
 
     /// Installs signal handlers and returns a future that completes on a shutdown request. The mirror calls
     /// this just before its long-running work; until then, a signal ends the process immediately.
-    ///
-    /// # Errors
-    ///
-    /// Returns the I/O error if a signal handler cannot be installed.
     fn listen_for_shutdown(&mut self) -> io::Result<Shutdown>;
 }

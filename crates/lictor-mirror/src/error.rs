@@ -20,9 +20,10 @@ pub enum MirrorError {
         /// The setting or permission in which the target is weaker.
         reason: String,
     },
-    /// The target would pass the copied ACL objects on to its primary datacenter, and overwrite them there.
+    /// The target is a secondary datacenter. It would forward the mirrored ACL objects to its primary, and overwrite
+    /// the objects there.
     #[error(
-        "Error! The target is a secondary datacenter, which copies its ACLs from {primary}. Mirror the tokens into \
+        "Error! The target is a secondary datacenter, which replicates its ACLs from {primary}. Mirror the tokens into \
          that datacenter, and use -force with an -include that lacks them here"
     )]
     SecondaryTarget {

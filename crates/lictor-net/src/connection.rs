@@ -42,10 +42,6 @@ enum Delivery {
 
 impl Connection {
     /// Wraps a stream, and [configures](crate::configure) it.
-    ///
-    /// # Errors
-    ///
-    /// Returns the error of [`crate::configure`].
     pub fn new(stream: TcpStream, keepalive: &'static Keepalive) -> io::Result<Self> {
         crate::configure(&stream, keepalive)?;
         Ok(Self {
@@ -67,7 +63,8 @@ impl Connection {
             match delivery(&self.stream) {
                 Delivery::Complete => self.next_check = None,
                 Delivery::Unacknowledged(silence) if silence >= self.keepalive.timeout() => {
-                    // Otherwise the kernel would keep retransmitting after the socket is closed.
+                    // Reset the connection when the socket is closed. Otherwise the kernel would keep retransmitting to
+                    // the dead peer.
                     let _ = SockRef::from(&self.stream).set_linger(Some(Duration::ZERO));
                     return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, "connection timed out"));
                 }
@@ -130,7 +127,8 @@ impl AsyncWrite for Connection {
         self.stream.is_write_vectored()
     }
 
-    /// A TCP stream has nothing to flush. hyper neither reads nor writes while it waits for a handler, but it does flush.
+    /// A TCP stream has nothing to flush, so this only checks for a dead peer. While hyper waits for a handler, it
+    /// neither reads nor writes, and a flush is the only call that can report the error.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(match self.poll_peer_death(cx) {
             Poll::Ready(error) => Err(error),
@@ -176,8 +174,8 @@ fn delivery(stream: &TcpStream) -> Delivery {
     );
 
     match getsockopt(stream, TcpInfoOption) {
-        // Window probes are up to two minutes apart, so a live peer that does not read can be silent for that long.
-        // A single probe may be in transit, or have been lost.
+        // Silence alone does not show a dead peer. A live peer that does not read gets window probes up to two minutes apart, and
+        // is silent in between. So require a retransmission, or two unanswered probes, since one may be in transit or lost.
         Ok(info) if info.retransmits > 0 || info.probes > 1 => {
             let silence_ms = info.last_data_recv_ms.min(info.last_ack_recv_ms);
             Delivery::Unacknowledged(Duration::from_millis(silence_ms.into()))
@@ -187,7 +185,7 @@ fn delivery(stream: &TcpStream) -> Delivery {
     }
 }
 
-/// Other systems keep their own timeout for retransmissions.
+/// On systems other than Linux, a dead peer is left to the kernel's own retransmission timeout.
 #[cfg(not(target_os = "linux"))]
 fn delivery(_: &TcpStream) -> Delivery {
     Delivery::Complete

@@ -17,9 +17,9 @@ pub struct Keepalive {
     pub probes: u32,
     /// `TCP_USER_TIMEOUT`. Linux applies it also to a live peer that does not read, so it suits only peers that always do.
     user_timeout: Option<Duration>,
-    /// `TCP_THIN_LINEAR_TIMEOUTS`. While few packets are in flight, Linux makes the first retransmissions without backoff.
-    /// Otherwise a network outage of 1.5 s stops a connection for 3 s, and the clients still have to wait for an election.
-    /// Under BBR, the option takes effect only after the connection has left its slow start.
+    /// `TCP_THIN_LINEAR_TIMEOUTS`: while few packets are in flight, Linux makes the first retransmissions without
+    /// backoff. With backoff, a network outage of 1.5 s stalls a connection for 3 s, and a Raft election can complete
+    /// only after that. Under BBR, the option takes effect only after the connection has left its slow start.
     has_linear_timeouts: bool,
 }
 

@@ -282,10 +282,6 @@ pub fn verify_name(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(
 }
 
 /// Parses a certificate in DER form.
-///
-/// # Errors
-///
-/// Returns an error if `der` is not exactly one certificate.
 pub fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
     match X509Certificate::from_der(der) {
         Ok(([], certificate)) => Ok(certificate),

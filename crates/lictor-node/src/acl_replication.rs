@@ -1,4 +1,4 @@
-//! Copies policies, roles and global tokens from the primary datacenter to its secondaries.
+//! Replicates policies, roles and global tokens from the primary datacenter to its secondaries.
 //!
 //! ```text
 //! leader of a secondary ── token, digests ──> a server of the primary
@@ -6,8 +6,9 @@
 //!        └─ AclReplicate entries ──> its own log
 //! ```
 //!
-//! Each change set leads to one state of the primary, and ends with its digest. `docs/internals/acl-replication.md` describes the
-//! design. One task on the leader owns the stream and writes [`Progress`], which requests read.
+//! Each change set brings the secondary to the primary's state at one moment, and ends with the digest of that state.
+//! `docs/internals/acl-replication.md` describes the design. One task on the leader owns the stream and writes [`Progress`],
+//! which requests read.
 
 mod message_stream;
 mod primary;
@@ -33,10 +34,11 @@ use crate::transport::leader_forwarding::RetryPolicy;
 use crate::transport::{Transport, rpc_kind};
 use crate::write::Proposer;
 
-/// The size at which a batch of changes ends, on the stream and in the log.
+/// The size at which ACL changes are split into another message on the stream, or another log entry.
 const BATCH_BYTES: usize = 256 * 1024;
-/// How long the leader holds a request that waits for a copy. A follower waits [`RPC_HOLD_TIMEOUT`] for its response.
-const COPY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the leader holds a request that waits for replication to catch up. It is shorter than [`RPC_HOLD_TIMEOUT`], for
+/// which a follower waits for the leader's response.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parts of ACL replication that other crates provide.
 pub struct AclReplicationHooks {
@@ -64,7 +66,8 @@ pub(crate) struct AclReplication {
     federation: Arc<Federation>,
     /// Unset while ACLs are disabled.
     hooks: OnceLock<AclReplicationHooks>,
-    /// The number of requests that have waited for a copy. A request's number is its *barrier*.
+    /// Counts the requests that have waited for replication to catch up. A request's number is its *barrier*. The primary
+    /// echoes the latest barrier with each state that it sends, which proves that the state is newer than the request.
     barriers: watch::Sender<u64>,
     /// `None` unless this server is the leader of a secondary.
     progress: watch::Sender<Option<Progress>>,
@@ -74,15 +77,17 @@ pub(crate) struct AclReplication {
 #[derive(Debug)]
 struct Progress {
     term: Term,
-    /// Without the lag and `copied_at`.
+    /// The status to report. Its `lag_ms` and `replicated_at` are computed for each request instead.
     status: AclReplicationStatus,
-    /// The time at which the copy was last known to be current, or else that of the election.
+    /// The time at which the replicated ACLs were last known to be current, or else that of the election.
     current_at: Instant,
-    /// The highest barrier after which the primary has read a state that is now stored.
+    /// The highest barrier that the primary has echoed with a state that is now stored here. The requests up to it have
+    /// succeeded.
     passed_barrier: u64,
-    /// The highest barrier after which replication has failed for a reason that needs an operator.
+    /// The highest barrier that was sent before a failure that needs an operator. The requests up to it stop waiting.
     failed_barrier: u64,
-    /// The cluster that an operator has confirmed, until its objects are stored.
+    /// The ID of the primary's cluster, if an operator has allowed it to overwrite the ACLs here. It is cleared once they are
+    /// stored.
     confirmed_cluster: Bytes,
 }
 
@@ -106,7 +111,7 @@ impl AclReplication {
         })
     }
 
-    /// Only the first call has an effect.
+    /// Installs the hooks and, in a secondary datacenter, starts the replication task. Only the first call has an effect.
     pub(crate) fn start(self: &Arc<Self>, hooks: AclReplicationHooks) {
         if self.hooks.set(hooks).is_ok()
             && let Some(primary) = self.replica.acl_primary.get()
@@ -115,7 +120,8 @@ impl AclReplication {
         }
     }
 
-    /// Passes a request to the leader. If the leader has a new copy, waits until this server has applied it too.
+    /// Passes a request to the leader. If the leader has replicated the primary's ACLs for it, waits until this server has
+    /// applied them too.
     pub(crate) async fn ask_leader(
         &self,
         request: &AclReplicationRequest,
@@ -124,13 +130,13 @@ impl AclReplication {
         let mut status = (self.transport)
             .forward_to_leader(kind, request, RetryPolicy::Idempotent, local)
             .await?;
-        if let Some(index) = status.copied_at
+        if let Some(index) = status.replicated_at
             && !(self
                 .replica
                 .catch_up(LogIndex(index), Instant::now() + RPC_HOLD_TIMEOUT))
             .await
         {
-            status.copied_at = None;
+            status.replicated_at = None;
         }
         Ok(status)
     }
@@ -152,7 +158,7 @@ impl AclReplication {
         if !request.confirmed_cluster.is_empty() {
             self.confirm(&request.confirmed_cluster, &status)?;
         }
-        if !request.awaits_copy {
+        if !request.awaits_replication {
             return Ok(status);
         }
         let mut barrier = 0;
@@ -164,8 +170,8 @@ impl AclReplication {
         let is_decided = |progress: &Option<Progress>| {
             (progress.as_ref()).is_none_or(|now| now.passed_barrier.max(now.failed_barrier) >= barrier)
         };
-        // The status tells how the wait has ended.
-        drop(tokio::time::timeout(COPY_TIMEOUT, progress.wait_for(is_decided)).await);
+        // A timeout needs no handling here: the status shows whether replication has caught up.
+        drop(tokio::time::timeout(REPLICATION_TIMEOUT, progress.wait_for(is_decided)).await);
         self.status(term, Some(barrier))
     }
 
@@ -176,13 +182,14 @@ impl AclReplication {
         let has_passed = barrier.is_some_and(|barrier| progress.passed_barrier >= barrier);
         Ok(AclReplicationStatus {
             lag_ms: u64::try_from(progress.current_at.elapsed().as_millis()).unwrap_or(u64::MAX),
-            copied_at: has_passed.then(|| self.replica.view().applied().0.0),
+            replicated_at: has_passed.then(|| self.replica.view().applied().0.0),
             ..progress.status.clone()
         })
     }
 
     fn confirm(&self, cluster: &Bytes, status: &AclReplicationStatus) -> Result<(), ProposeError> {
-        // The response to an earlier confirmation may have been lost.
+        // Succeed if the ACLs already come from this cluster. The operator may be retrying a confirmation whose response was
+        // lost.
         if (self.replica.view().acl_source())
             .is_some_and(|source| source.cluster_id == cluster && !source.is_modified)
         {

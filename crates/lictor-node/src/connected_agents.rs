@@ -75,7 +75,7 @@ impl ConnectedAgents {
         let Some(agent) = agent.filter(|agent| agent.confirmed_process == Some(alive.process_id)) else {
             return Some(alive);
         };
-        let is_routine = !alive.has_disconnected && !alive.is_node_vacant && !alive.is_duplicate;
+        let is_routine = !alive.has_disconnected && !alive.is_node_vacant && !alive.is_clone;
         if is_routine && now.duration_since(agent.last_heartbeat) < DEFER_WITHIN {
             agent.deferred = Some((alive, now));
             return None;

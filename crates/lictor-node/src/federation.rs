@@ -1,7 +1,7 @@
 //! Runs the discovery of other datacenters, and publishes the server of each to which requests are forwarded.
 //!
 //! [`WanDiscovery`] makes the decisions. Its state is behind a mutex, which the task of [`run_federation`] and the RPC handlers
-//! take briefly. Requests read only [`RemoteDatacenter`], so they never wait for that mutex while the membership is unchanged.
+//! take briefly. Requests read only [`RemoteDatacenter`], and take the mutex only just after a membership change.
 
 pub(crate) mod greetings;
 pub(crate) mod operator;
@@ -59,7 +59,8 @@ pub enum FederationRefused {
     /// The server has not loaded or received the state of its cluster.
     #[error("the server of datacenter {0} is still starting")]
     Starting(String),
-    /// The other cluster has been recovered from a copy of one that still runs.
+    /// The other cluster was created by `lictor recover` from a clone of a data directory, and the original cluster is still
+    /// running.
     #[error(
         "{OTHER_CLUSTER_MESSAGE} {0}, and is still running; a cluster that was recovered from it \
          replaces it only once it is unreachable or has no leader"
@@ -84,11 +85,11 @@ pub(crate) struct Federation {
     connections: Mutex<HashMap<String, Arc<WanConnection>>>,
     /// Whether the latest lookup of `retry_join_wan` has found no address.
     has_unresolved_seeds: AtomicBool,
-    /// Notified after each step.
+    /// Notified after each step of the discovery, for the tasks that wait until a datacenter has been stored.
     stepped: Notify,
 }
 
-/// The listed datacenters, and the membership that they reflect.
+/// The other datacenters that still have servers, and the membership from which they were read.
 #[derive(Debug, Default)]
 struct Published {
     membership: Arc<ClusterMembership>,
@@ -140,25 +141,28 @@ impl Federation {
         self.address.get().map(String::as_str)
     }
 
-    /// Returns the listed datacenter with exactly this name.
+    /// Returns the other datacenter with exactly this name, unless all of its servers have left.
     pub(crate) fn datacenter(self: &Arc<Self>, name: &str) -> Option<Arc<RemoteDatacenter>> {
         self.current().datacenters.get(name).cloned()
     }
 
-    /// Returns the listed datacenters, nearest first. Those that have never responded come last, ordered by name.
+    /// Returns the other datacenters that still have servers, nearest first. Those that have never responded come last, ordered
+    /// by name.
     pub(crate) fn datacenters(self: &Arc<Self>) -> Vec<Arc<RemoteDatacenter>> {
         let mut datacenters: Vec<_> = self.current().datacenters.values().cloned().collect();
         datacenters.sort_by_cached_key(|datacenter| datacenter.link().round_trip.unwrap_or(Duration::MAX));
         datacenters
     }
 
-    /// Checks a server of another datacenter, whichever side has dialed.
+    /// Decides whether to accept a connection with a server of another datacenter. Called for inbound and outbound connections.
     pub(crate) fn admit(self: &Arc<Self>, remote: &RemotePeer) -> Result<(), FederationRefused> {
         let membership = self.check_enabled()?;
         let cluster = remote.cluster.map(|cluster| cluster.0).unwrap_or_default();
         let name = &remote.identity.datacenter;
         membership.federation().admits(name, cluster.as_bytes())?;
-        // An operator who rehearses a recovery on a copy of a data directory starts a successor that knows this datacenter.
+        // An operator may rehearse `lictor recover` on a clone of a production data directory. The recovered cluster knows this
+        // datacenter's addresses, and the table accepts it as the successor of the production cluster. Refuse it while the
+        // production cluster may still have a leader.
         let link = self.current().datacenters.get(name).map(|known| known.link());
         if link.is_some_and(|link| link.cluster_id != cluster.as_bytes() && link.may_have_leader()) {
             return Err(FederationRefused::PredecessorIsRunning(name.clone()));
@@ -185,7 +189,8 @@ impl Federation {
         self.transport.peers()
     }
 
-    /// Returns the published datacenters. A request must not miss one that this server has just applied.
+    /// Returns the published datacenters. Updates them first if the membership has changed, so that a request finds a
+    /// datacenter as soon as this server has applied the entry that adds it.
     fn current(self: &Arc<Self>) -> arc_swap::Guard<Arc<Published>> {
         let published = self.published.load();
         if self.discovery.get().is_none()
@@ -221,7 +226,8 @@ impl Federation {
             unreachable: &unreachable,
         };
         let result = change(&mut discovery, &context);
-        // A server without its state does not know the table yet, and would take another cluster for a new datacenter.
+        // Contact no other datacenter until this server has loaded its cluster's state. Before that, the table of datacenters
+        // is empty, and the server would accept any cluster under a name that already belongs to another.
         let has_state = membership.members().voters().next().is_some();
         let effects = if has_state {
             discovery.step(&context)
@@ -229,7 +235,8 @@ impl Federation {
             Vec::new()
         };
         self.publish(&discovery, &membership);
-        // The lock is still held, so that a connection is closed before a later step opens it again.
+        // Carry out the effects under the lock, so that they stay in order. Otherwise this step could close a connection that a
+        // later step has just opened.
         for effect in effects {
             self.execute(effect);
         }
@@ -301,12 +308,13 @@ async fn run_federation(federation: Weak<Federation>, replica: Arc<Replica>) {
             .is_none_or(|discovery| discovery.lock().is_idle());
         drop(this);
         let interval = if is_idle { IDLE_INTERVAL } else { WAN_TICK };
-        // Both results call for a step.
+        // The next step is due after a notification and after the timeout alike.
         let _ = tokio::time::timeout(interval, replica.wake_federation.notified()).await;
     }
 }
 
-/// Looks up the names and providers in `retry_join_wan` for as long as one of its addresses leads to no datacenter.
+/// Resolves the host names and cloud auto-join providers in `retry_join_wan` periodically, until a datacenter responds for each
+/// of the addresses.
 async fn resolve_seeds(federation: Weak<Federation>, seeds: impl JoinAddresses) {
     let mut has_resolved = false;
     while let Some(this) = federation.upgrade() {

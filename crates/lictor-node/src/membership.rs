@@ -38,8 +38,8 @@ use crate::write::{Precondition, Proposer};
 /// stall of its own.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1250);
 
-/// Interval at which a collection of health data reports that it waits for the apply stage. Autopilot would otherwise take
-/// the wait for a stall of the leader, and forget how long each agent has been silent.
+/// While collecting health data waits for the apply stage, autopilot is notified at this interval. It would otherwise take the
+/// wait for a stall of the leader, and forget how long each agent has been silent.
 const PENDING_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Changes and monitors the set of servers in the cluster.
@@ -163,12 +163,12 @@ impl Members {
         Ok(())
     }
 
-    /// Returns whether this process has a place among other members. A copy must not give up the original's.
+    /// Returns whether this process has a place among other members. A clone must not give up the original's.
     fn has_place(&self) -> bool {
         let replica = &self.replica;
         let is_member =
             replica.membership().get(replica.me).is_some() && !self.has_left.load(Ordering::Relaxed);
-        is_member && replica.has_peers() && !replica.raft_status.is_duplicate()
+        is_member && replica.has_peers() && !replica.raft_status.is_clone()
     }
 
     /// Returns the names of the servers in the catalog that are not members, because they were replaced or

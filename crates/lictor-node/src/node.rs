@@ -93,10 +93,6 @@ pub struct NodeOptions {
 impl Node {
     /// Creates a node that is not part of a cluster yet. Requests that need a leader wait until
     /// [`Self::start`] has been called and a leader is known.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`StartError::Thread`] if the watch thread cannot be spawned.
     pub fn new(options: NodeOptions) -> Result<Self, StartError> {
         Self::with_clock(options, Clock::start())
     }
@@ -121,10 +117,6 @@ impl Node {
 
     /// Starts a single-server cluster with the full pipeline and an in-memory log. Only uploaded snapshot
     /// files are written to disk, in a temporary directory. All data is lost when the node is dropped.
-    ///
-    /// # Errors
-    ///
-    /// Returns a [`StartError`] if the pipeline cannot be started.
     pub fn in_memory(identity: Identity) -> Result<Self, StartError> {
         let me = RaftId(1);
         let server = identity.to_member(me);
@@ -141,10 +133,6 @@ impl Node {
     }
 
     /// Loads the bootstrap record from `store`. Call it once, before [`Self::connect`].
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the record cannot be read.
     pub fn load_bootstrap_record(
         &self,
         settings: JoinSettings,
@@ -165,8 +153,7 @@ impl Node {
     /// Waits until this server has bootstrapped or joined a cluster. Until the node stops, a background task then
     /// restores the contact with the leader whenever it is lost. Call it once, after [`Self::connect`].
     ///
-    /// `listed_address` is this server's address in its stored membership. If the server is a copy, the original runs
-    /// there.
+    /// `listed_address` is this server's address in its stored membership. If the server is a clone, the original runs there.
     ///
     /// # Errors
     ///
@@ -292,10 +279,6 @@ impl Node {
     /// Proposes a command, forwarding it to the leader if necessary, and waits until it is committed and
     /// applied on this server. The leader first checks lock-delays. Cancelling the future does not cancel a
     /// command that was already submitted.
-    ///
-    /// # Errors
-    ///
-    /// Returns a [`ProposeError`] if the command was rejected or its outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         self.propose_if(None, command, false).await
     }
@@ -304,7 +287,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Also returns [`ProposeError::Refused`] if `precondition` stops holding while there is no leader.
+    /// Returns [`ProposeError::Refused`] if `precondition` stops holding while there is no leader.
     pub async fn propose_if(
         &self,
         precondition: Option<&Precondition<'_>>,
@@ -329,10 +312,6 @@ impl Node {
 
     /// Proposes a command like [`Self::propose`], authorized by the ACL token with this secret. The token is
     /// used only on a client agent, whose upstream server checks it.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::propose`].
     pub async fn propose_with_token(&self, token: &str, command: Command) -> Result<Outcome, ProposeError> {
         match self.inner.upstream.get() {
             Some(upstream) => upstream.propose(&command, token).await,
@@ -342,10 +321,6 @@ impl Node {
 
     /// Proposes a command like [`Self::propose`]. For a KV command, returns [`Outcome::Explained`] with the
     /// command's effect or the reason why it failed, including a lock-delay.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::propose`].
     pub async fn propose_explained(&self, command: Command) -> Result<Outcome, ProposeError> {
         self.propose_if(None, command, true).await
     }
@@ -407,19 +382,11 @@ impl Node {
 
     /// Acquires a lock or joins its queue. The queue entry is kept as long as the returned [`LockAttempt`]
     /// exists. Cancelling this future also gives up the entry.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::propose`].
     pub async fn acquire_or_wait(&self, lock_request: LockRequest) -> Result<LockAttempt, ProposeError> {
         self.acquire_or_wait_if(None, lock_request).await
     }
 
     /// Acquires a lock or joins its queue like [`Self::acquire_or_wait`].
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::propose_if`].
     pub async fn acquire_or_wait_if(
         &self,
         precondition: Option<Box<Precondition<'static>>>,
@@ -444,10 +411,6 @@ impl Node {
     }
 
     /// Removes a node from the catalog, which also invalidates its sessions.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::propose_if`].
     pub async fn deregister(
         &self,
         precondition: Option<&Precondition<'_>>,

@@ -43,9 +43,10 @@ impl PeerHandler {
     /// Returns the subsystems if `from` may send this request. All RPCs and streams pass through here.
     fn authorize(&self, from: &RemotePeer, kind: u16, channel: Channel) -> Option<Arc<Subsystems>> {
         let subsystems = self.subsystems.upgrade()?;
-        // A copy of this server may only find out that it is one.
+        // A clone of this server may send only `HELLO`, by which it finds out that it is a clone.
         let is_refused = match from.role {
-            // Its cluster may have been replaced since the handshake.
+            // Check again on each request: since the handshake, another cluster may have replaced the peer's under its
+            // datacenter's name.
             Role::ForeignServer => subsystems.federation.admit(from).is_err(),
             _ => from.identity.raft_id == subsystems.replica.me && kind != rpc_kind::HELLO,
         };
@@ -62,7 +63,7 @@ impl PeerHandler {
         Some(subsystems)
     }
 
-    /// Dispatches a greeting, a probe, a hand-over, or a join, leave or operator RPC.
+    /// Dispatches a greeting, a probe, a deposed leader's timers, or a join, leave or operator RPC.
     fn on_membership_rpc(
         subsystems: Arc<Subsystems>,
         from: &RemotePeer,
@@ -368,7 +369,7 @@ impl Handler for PeerHandler {
             rpc_kind::AGENT_TUNNEL | rpc_kind::WAN_TUNNEL => {
                 Box::pin(async move { agents.serve_tunnel(&from, &head, stream).await })
             }
-            rpc_kind::WAN_ACL_COPY => {
+            rpc_kind::WAN_ACL_REPLICATE => {
                 Box::pin(async move { subsystems.acl_replication.serve_secondary(&from, stream).await })
             }
             rpc_kind::AGENT_ROWS => Box::pin(async move { agents.send_rows(&from.identity, stream).await }),

@@ -46,8 +46,8 @@ tokio::task_local! {
 
 /// Runs `request`, whose reads, writes and renewals then wait for a leader for `timeout` (Consul: `rpc_hold_timeout`).
 ///
-/// The timeout belongs to the request and not to the node. A blocking query on a lock must fail before the lock-delay
-/// ends, however long other requests may wait.
+/// The timeout is set per request and not per node, because a blocking query on a lock needs a short one. Its client must learn
+/// that there is no leader before the lock-delay ends, even if the operator lets other requests wait longer.
 pub fn with_hold_timeout<F: Future>(timeout: Duration, request: F) -> impl Future<Output = F::Output> {
     HOLD_TIMEOUT.scope(timeout, request)
 }
@@ -78,7 +78,7 @@ pub struct Status {
     pub last: LogIndex,
 }
 
-/// This node's copy of the replicated state, with its Raft status. Any thread may read it.
+/// This node's replica of the state machine, with its Raft status. Any thread may read it.
 #[derive(Debug)]
 pub(crate) struct Replica {
     pub(crate) identity: Identity,
@@ -91,7 +91,7 @@ pub(crate) struct Replica {
     pub(crate) membership: ArcSwap<ClusterMembership>,
     /// Wakes the discovery of other datacenters, for example because the membership has changed.
     pub(crate) wake_federation: tokio::sync::Notify,
-    /// The primary datacenter, if ACLs are enabled and that is another one.
+    /// The name of the primary datacenter, if ACLs are enabled and this datacenter is a secondary.
     pub(crate) acl_primary: OnceLock<String>,
     pub(crate) raft_status: RaftStatus,
     pub(crate) lag: Lag,
@@ -118,8 +118,8 @@ pub(crate) struct Replica {
 #[derive(Default)]
 pub(crate) struct SettingsSource {
     source: parking_lot::Mutex<Option<Box<dyn Fn() -> MemberSettings + Send>>>,
-    /// This member's address and that of a running copy of it.
-    duplicate: parking_lot::Mutex<Option<(String, String)>>,
+    /// This member's address and that of a running clone of it.
+    clone_addresses: parking_lot::Mutex<Option<(String, String)>>,
 }
 
 impl SettingsSource {
@@ -128,15 +128,15 @@ impl SettingsSource {
     }
 
     /// Returns whether the addresses have changed.
-    pub(crate) fn set_duplicate(&self, addresses: Option<(String, String)>) -> bool {
-        let mut current = self.duplicate.lock();
+    pub(crate) fn set_clone(&self, addresses: Option<(String, String)>) -> bool {
+        let mut current = self.clone_addresses.lock();
         std::mem::replace(&mut *current, addresses) != *current
     }
 
     /// Returns `None` until the source has been set.
     pub(crate) fn get(&self) -> Option<MemberSettings> {
         let mut settings = self.source.lock().as_ref().map(|source| source())?;
-        (settings.address, settings.duplicate_address) = self.duplicate.lock().clone().unwrap_or_default();
+        (settings.address, settings.clone_address) = self.clone_addresses.lock().clone().unwrap_or_default();
         Some(settings)
     }
 }
@@ -194,15 +194,16 @@ impl Replica {
         self.view.load()
     }
 
-    /// On a server, returns the primary datacenter if `state` still lacks its ACLs. Even a request without a token must then be
-    /// denied, because the primary's anonymous token may have rules that deny it.
-    pub(crate) fn uncopied_primary(&self, state: &State) -> Option<&str> {
+    /// On a server, returns the name of the primary datacenter if its ACLs have not been replicated into `state` yet. All
+    /// requests must then be denied, even those without a token: the default policy might allow what the primary's anonymous
+    /// token denies.
+    pub(crate) fn unreplicated_primary(&self, state: &State) -> Option<&str> {
         let primary = self.acl_primary.get()?;
         state.has_no_acl_data().then_some(primary)
     }
 
-    /// Returns whether this is a server of a secondary datacenter that has copied ACLs.
-    pub(crate) fn has_acl_copies(&self) -> bool {
+    /// Returns whether this is a server of a secondary datacenter into which the primary's ACLs have been replicated.
+    pub(crate) fn has_replicated_acls(&self) -> bool {
         self.acl_primary.get().is_some() && self.view().acl_source().is_some()
     }
 

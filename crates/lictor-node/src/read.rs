@@ -58,11 +58,11 @@ pub enum ReadError {
     /// This server has applied entries that conflict with those of the cluster. An operator must repair it.
     #[error("this server's Raft log has diverged from the cluster's; retry on another server")]
     Diverged,
-    /// This process runs on a copy of the data directory of a running server.
+    /// This process is a clone of a running server: it runs on a copy of that server's data directory.
     #[error(
         "this server is a duplicate of a running server, and serves no requests; retry on another server"
     )]
-    Duplicate,
+    Cloned,
     /// The server is shutting down.
     #[error("the server is shutting down")]
     Stopping,
@@ -167,8 +167,8 @@ impl Reads {
             return Ok(meta);
         }
         let raft_status = &self.replica.raft_status;
-        if raft_status.is_duplicate() {
-            return Err(ReadError::Duplicate);
+        if raft_status.is_clone() {
+            return Err(ReadError::Cloned);
         }
         if raft_status.has_diverged() {
             return Err(ReadError::Diverged);

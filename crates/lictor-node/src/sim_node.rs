@@ -40,7 +40,7 @@ pub struct SimMember {
 impl SimMember {
     /// The kind of the RPC with which a leader begins its safety check.
     pub const PROBE: u16 = rpc_kind::PROBE;
-    /// The kind of the RPC that forwards a write with an identity.
+    /// The kind of the RPC that forwards a write with an ID, by which the leader deduplicates its retries.
     pub const PROPOSE_ONCE: u16 = rpc_kind::PROPOSE_ONCE;
     /// The kind of the RPC that asks another server for the outcome of a write.
     pub const RECALL_WRITE: u16 = rpc_kind::RECALL_WRITE;
@@ -49,10 +49,6 @@ impl SimMember {
 
     /// Creates a server whose clock runs at `percent` of the simulated time (100 means no drift). The caller must then
     /// run [`Node::join_cluster`].
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the node cannot be created or `store` cannot be read.
     pub fn new(
         options: NodeOptions,
         transport: Arc<dyn PeerTransport>,
@@ -93,9 +89,9 @@ impl SimMember {
         self.handler.on_rpc(&Arc::new(self.remote(from)), kind, body)
     }
 
-    /// Returns whether this process has found that it is a copy of a running server.
-    pub fn is_duplicate(&self) -> bool {
-        self.node.replica().raft_status.is_duplicate()
+    /// Returns whether this process has found that it is a clone of a running server.
+    pub fn is_clone(&self) -> bool {
+        self.node.replica().raft_status.is_clone()
     }
 
     fn remote(&self, server: &ServerRow) -> RemotePeer {
@@ -197,7 +193,8 @@ impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
         replica.raft_status.has_lease(|| replica.clock.now())
     }
 
-    /// Returns the index that this server reports to its client agents, if its cluster deduplicates writes.
+    /// Returns the committed index that this server gives its client agents to send with their writes, or `None` if the cluster
+    /// does not deduplicate writes.
     pub fn writes_since(&self) -> Option<LogIndex> {
         self.node.replica().writes_since()
     }
@@ -320,10 +317,6 @@ impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
     }
 
     /// Simulates a process crash. The log thread's current batch is written but not synced.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the log cannot be written.
     pub fn crash(mut self) -> Result<(), lictor_raft::LogError> {
         let log = Arc::clone(&self.stages.log);
         let Some(mut worker) = log.try_worker() else {

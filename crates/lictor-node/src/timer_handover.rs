@@ -1,4 +1,5 @@
-//! Carries a deposed leader's timers to its successor. `lictor-session` explains why they are valid there.
+//! Sends the remaining TTLs of sessions and leases from a deposed leader to the next one. `lictor-session` explains why they
+//! are valid there.
 //!
 //! The hand-over is an optimization. If it is lost or refused, each timer runs in full from the election.
 

@@ -1,11 +1,11 @@
-//! Repairs single values whose stored copies are corrupt or missing, with the copies of other servers.
+//! Repairs single values whose stored replicas are corrupt or missing, with the replicas of other servers.
 //!
 //! ```text
 //! read, snapshot or scrub fails ──> finding ──FETCH_VALUE──> each other server, until one sends a value with the digest
-//!                                      ^                          │ sent: replace the stored copy, and serve the reader
+//!                                      ^                          │ sent: replace the stored replica, and serve the reader
 //!                                      └── the scrubber retries ──┘ not sent: the read fails
 //! ```
-//! The digest is part of the replicated row, so any server's copy will do, whatever its role or applied index. A repair
+//! The digest is part of the replicated row, so any server's replica will do, whatever its role or applied index. A repair
 //! therefore needs no leader, and writes nothing to the Raft log.
 
 pub(crate) mod scrub;
@@ -47,7 +47,7 @@ pub(crate) struct ValueRepairer {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
     /// The corrupt values that have not been repaired, each with whether it is lost: every other server has responded
-    /// that it has no copy. The scrubber removes a finding once its value is readable or deleted.
+    /// that it has no replica. The scrubber removes a finding once its value is readable or deleted.
     findings: Mutex<BTreeMap<ValueId, bool>>,
     /// Set by each new finding, and cleared by the scrubber.
     has_new_finding: AtomicBool,
@@ -122,7 +122,7 @@ impl ValueRepairer {
         Arc::<Self>::clone(self)
     }
 
-    /// Returns the value of `row` from another server, and replaces the stored copy if the disk allows it. `cause`
+    /// Returns the value of `row` from another server, and replaces the stored replica if the disk allows it. `cause`
     /// describes the corruption. Cancel safe: the scrubber completes the repair.
     pub(crate) async fn repair(&self, row: &KvRow, cause: String) -> Result<Bytes, ValueError> {
         let id = self.record_finding(row, &cause);
@@ -137,7 +137,7 @@ impl ValueRepairer {
         match stored {
             Ok(is_replaced) => {
                 self.findings.lock().remove(&id);
-                // Of concurrent repairs, only one replaces the copy.
+                // Of concurrent repairs, only one replaces the replica.
                 self.repaired.add(is_replaced.into());
                 if is_replaced && let Some(suppressed) = self.repair_log.try_acquire(now()) {
                     tracing::warn!(
@@ -162,7 +162,7 @@ impl ValueRepairer {
     /// Handles [`rpc_kind::FETCH_VALUE`]. It never asks a third server, so requests cannot form a cycle.
     pub(crate) async fn handle_fetch(&self, request: ValueRequest) -> Bytes {
         let _permit = self.peer_reads.acquire().await;
-        self.find_local_copy(request).await.encode_to_vec().into()
+        self.find_local_replica(request).await.encode_to_vec().into()
     }
 
     /// Returns whether a snapshot would probably fail, because a corrupt value has not been repaired.
@@ -170,20 +170,20 @@ impl ValueRepairer {
         !self.findings.lock().is_empty()
     }
 
-    /// Reads the rows of the key that have the value. Versions of a key can have separate copies of it.
-    async fn find_local_copy(&self, request: ValueRequest) -> ValueReply {
+    /// Reads the rows of the key that have the value. Versions of a key can have separate replicas of it.
+    async fn find_local_replica(&self, request: ValueRequest) -> ValueReply {
         let state = self.replica.view.load_full();
         let read = move || {
             let (mut reply, mut corrupt) = (ValueReply::default(), None);
-            reply.has_no_copy = true;
+            reply.has_no_replica = true;
             for row in state.rows_with_value(&request.key, request.len_bytes as usize, &request.sha256) {
                 match read_and_verify(row) {
                     Ok(value) => {
-                        (reply.value, reply.has_no_copy) = (value, false);
+                        (reply.value, reply.has_no_replica) = (value, false);
                         break;
                     }
                     Err(ValueError::Corrupt(cause)) => corrupt = Some((row.clone(), cause)),
-                    Err(_) => reply.has_no_copy = false,
+                    Err(_) => reply.has_no_replica = false,
                 }
             }
             (reply, corrupt)
@@ -308,7 +308,7 @@ impl ValueRepairer {
         id
     }
 
-    /// Looks for another copy of a value on this server. Then asks the others, those that were heard from most recently
+    /// Looks for another replica of a value on this server. Then asks the others, those that were heard from most recently
     /// first.
     async fn fetch(&self, id: &ValueId) -> Result<Bytes, FetchError> {
         let request = ValueRequest {
@@ -317,7 +317,7 @@ impl ValueRepairer {
             sha256: id.sha256.to_vec().into(),
         };
         let _permit = self.fetches.acquire().await;
-        let local = self.find_local_copy(request.clone()).await;
+        let local = self.find_local_replica(request.clone()).await;
         if !local.value.is_empty() {
             return Ok(local.value);
         }
@@ -337,7 +337,7 @@ impl ValueRepairer {
             let response = self.call(peer, rpc_kind::FETCH_VALUE, request.clone()).await;
             let reply = response.and_then(|response| ValueReply::decode(response).ok());
             match reply {
-                Some(reply) if reply.has_no_copy => {}
+                Some(reply) if reply.has_no_replica => {}
                 Some(reply) if Sha256::digest(&reply.value) == id.sha256 => {
                     self.fetched_bytes.add(reply.value.len() as u64);
                     return Ok(reply.value);
@@ -353,7 +353,7 @@ impl ValueRepairer {
         link.call(peer, kind, body, now() + RPC_TIMEOUT).await.ok()
     }
 
-    /// Replaces the stored copy of a value. Returns whether it was still corrupt, or why it cannot be replaced now.
+    /// Replaces the stored replica of a value. Returns whether it was still corrupt, or why it cannot be replaced now.
     async fn store(&self, row: &KvRow, contents: Bytes) -> Result<bool, String> {
         // The reserve is for the writes that free space.
         if self.replica.disk.status() != DiskStatus::Ok {

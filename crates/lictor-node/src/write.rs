@@ -117,8 +117,8 @@ impl Proposer {
         self.send(write).await
     }
 
-    /// Returns the outcome of an earlier attempt of the current request, if it has not proposed a command itself and the
-    /// leader remembers one.
+    /// If the current HTTP request is a retry, returns the outcome that the leader remembers for its earlier attempt. Returns
+    /// `None` if there is none, or if this attempt has already proposed a command.
     pub(crate) async fn remembered_outcome(&self) -> Option<Outcome> {
         let request = RequestWrite::take()?;
         let write = Write {
@@ -187,7 +187,8 @@ impl Proposer {
         if let Some(grant) = self.recent.earlier_grant(&command) {
             return Ok(grant);
         }
-        // Only the log may refuse a repeat. After a `false` without an entry, a delayed attempt could still take the lock.
+        // The precheck can refuse a lock without a log entry, which leaves no outcome to deduplicate against. A retry must not
+        // be refused that way: its client would get `false`, and a delayed earlier attempt could then still take the lock.
         let is_repeat = attempt.is_some_and(|attempt| attempt.is_repeat);
         if let Some(result) = self.precheck(&mut command, detail, is_repeat).await? {
             return Ok(result);
@@ -206,7 +207,7 @@ impl Proposer {
         .await
     }
 
-    /// Makes the leader's checks of a command. Returns its outcome if it is certain to fail, and needs no log entry.
+    /// Runs the leader's checks of a command. Returns its outcome if it is certain to fail, and needs no log entry.
     async fn precheck(
         &self,
         command: &mut Cow<'_, Command>,
@@ -239,7 +240,7 @@ impl Proposer {
         if matches!(**command, Command::AclDelete(_))
             && let Command::AclDelete(delete) = command.to_mut()
         {
-            delete.keeps_acl_copies = self.replica.has_acl_copies();
+            delete.keeps_replicated_acls = self.replica.has_replicated_acls();
         }
         self.check_acl_owner(command)?;
         self.check_disk(command)?;
@@ -249,7 +250,8 @@ impl Proposer {
         ) {
             return Ok(None);
         }
-        // A command that is rejected here stays unstamped, so that apply rejects it too.
+        // A retry is proposed even during a lock-delay, so that its refusal is in the log. The failed check leaves its
+        // `checked_at` index unset, so the state machine refuses it too.
         self.check_lock_delays(command.to_mut(), detail)
             .filter(|_| !is_repeat)
             .transpose()
@@ -272,8 +274,8 @@ impl Proposer {
         })
     }
 
-    /// Refuses a global ACL object in a secondary datacenter. It can come from a login, or from a server whose configuration
-    /// lacks `primary_datacenter`.
+    /// In a secondary datacenter, refuses to write or delete a global ACL object, which only the primary may change. Such a
+    /// command can come from a login, or from a server whose configuration lacks `primary_datacenter`.
     fn check_acl_owner(&self, command: &Command) -> Result<(), ProposeError> {
         let Some(primary) = self.replica.acl_primary.get() else {
             return Ok(());

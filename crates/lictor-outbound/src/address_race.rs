@@ -33,7 +33,8 @@ pub(crate) async fn send(
     tls: TlsOptions<'_>,
     build: &(impl Fn(&Client) -> RequestBuilder + Sync),
 ) -> Result<Response, OutboundError> {
-    // An unsupported scheme or invalid TLS settings are reported before the lookup can fail.
+    // Build a client once and discard it, so that an unsupported scheme or invalid TLS settings are reported instead of
+    // a DNS error.
     drop(client_builder(url, tls).await?);
     let failed = |error| OutboundError::from_request(error, url);
     let attempt = |address| async move {
@@ -45,7 +46,7 @@ pub(crate) async fn send(
             .build()?;
         let mut response: BoxFuture<_> = Box::pin(build(&client).send());
         tokio::select! {
-            // Only a failure can precede the signal.
+            // The connector pauses after it signals `connected`, so the request can complete here only by failing.
             result = &mut response => response = Box::pin(std::future::ready(Ok(result.map_err(failed)?))),
             () = signals.connected.notified() => {}
         }
@@ -62,7 +63,8 @@ pub(crate) async fn send(
     response.await.map_err(failed)
 }
 
-/// Returns a wrapper for the futures of reqwest's connector, which withholds a connection until it has won.
+/// Returns a wrapper for the futures of reqwest's connector. It signals `connected`, and withholds the connection from
+/// reqwest until this attempt has won the race.
 fn pause_when_connected<
     T: Send + 'static,
     E: Send + 'static,

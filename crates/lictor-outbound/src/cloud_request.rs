@@ -46,10 +46,6 @@ pub struct CloudRequest {
 
 impl CloudRequest {
     /// Creates a request. A `url` without a scheme uses HTTPS.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `url` is invalid.
     pub fn new(method: Method, url: &str) -> Result<Self> {
         let scheme = if url.contains("://") { "" } else { "https://" };
         Ok(Self {
@@ -71,10 +67,6 @@ impl CloudRequest {
     }
 
     /// Creates a request to an AWS query API.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `url` is invalid.
     pub fn form(url: &str, parameters: &[(&str, &str)]) -> Result<Self> {
         Ok(Self {
             headers: vec![("content-type", "application/x-www-form-urlencoded".to_owned())],

@@ -46,10 +46,6 @@ impl Environment {
 }
 
 /// Reads a file with credentials or settings.
-///
-/// # Errors
-///
-/// Returns an error that names the file.
 pub async fn read_file(path: &Path) -> Result<String, LookupError> {
     let text = tokio::fs::read_to_string(path).await;
     text.failed_to(format!("read {}", path.display()))

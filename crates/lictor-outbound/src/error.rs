@@ -76,10 +76,6 @@ pub struct LookupError(pub String);
 /// Adds the failed operation to the cause of a failure.
 pub trait Context<T> {
     /// Converts the error to `failed to OPERATION: CAUSE`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the converted error.
     fn failed_to(self, operation: impl Display) -> Result<T, LookupError>;
 }
 

@@ -38,10 +38,6 @@ pub struct Webhook {
 
 impl Webhook {
     /// Sends `state` to the handler, with `index` in the `X-Consul-Index` header.
-    ///
-    /// # Errors
-    ///
-    /// Returns a [`WebhookError`] if the request fails, times out or gets a non-2xx response.
     pub async fn notify(&self, state: String, index: u64) -> Result<(), WebhookError> {
         let mut headers = HeaderMap::new();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

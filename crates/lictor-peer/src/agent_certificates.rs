@@ -81,7 +81,7 @@ struct TrustedCa {
 pub(crate) enum CertificateKind {
     /// The certificate is valid for the servers' name.
     Server,
-    /// The certificate has the name of another datacenter's servers, and none in this datacenter.
+    /// The certificate is valid for the servers of another datacenter, and has no name in this datacenter.
     ForeignServer,
     /// The certificate has any other name.
     Other,
@@ -138,10 +138,6 @@ impl Certificates {
 
     /// Checks that peers with the same policy and CAs would accept this agent's certificate now. The issuer of a
     /// client agent's certificate is not checked, because only the servers need to trust it.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`SecurityError::Unusable`] with the reason.
     pub fn check_accepted_by_peers(&self) -> Result<(), SecurityError> {
         let current = self.current();
         let Some(own) = current.configured.as_ref().filter(|_| self.is_own_in_use()) else {

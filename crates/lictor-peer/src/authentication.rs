@@ -40,7 +40,8 @@ pub(crate) struct Authentication<'a> {
     mode: SecurityMode,
     /// Whether the connection requests a certificate through `auto_encrypt`, so that the client presents none.
     is_enrollment: bool,
-    /// Whether the peer is a server of another datacenter. Its hello says which, so its name is verified after that.
+    /// Whether the peer is a server of another datacenter. The certificate's name is then verified after TLS, because only the
+    /// peer's hello message tells which datacenter to expect.
     is_wan: bool,
     keys: Option<Arc<KeySet>>,
     certificates: Arc<CertificateSet>,
@@ -191,7 +192,8 @@ impl<'a> Authentication<'a> {
                 );
             }
             _ if self.is_wan => self.check_foreign_name(stream, kind.is_some(), hello)?,
-            // Such a server would otherwise get the exemptions of a client agent by claiming this datacenter.
+            // The peer has the certificate of another datacenter's server, but claims to belong to this datacenter. Refuse it,
+            // or it would be accepted as a client agent and get an agent's exemptions.
             Some(CertificateKind::ForeignServer) if policy.verify_server_hostname => {
                 return Err(format!(
                     "{} has the certificate of a server of another datacenter, and is part of wrong datacenter",
@@ -343,7 +345,7 @@ impl<'a> Authentication<'a> {
             rustls::Error::InvalidCertificate(
                 CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
             ) => "the peer's certificate is not valid yet; compare the clocks of the two hosts".to_owned(),
-            // TLS has one alert for both ends of the validity period.
+            // TLS sends the same alert for an expired certificate and for one that is not valid yet.
             rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => format!(
                 "the peer rejected this server's {credential}, because it has expired or is not valid yet by the peer's clock"
             ),

@@ -190,10 +190,6 @@ impl BulkWriter {
     /// Writes `bytes`, split into chunks of at most [`BULK_CHUNK_MAX_BYTES`].
     ///
     /// Not cancel safe: the stream is unusable after a write is cancelled.
-    ///
-    /// # Errors
-    ///
-    /// Returns the connection's I/O error.
     pub async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         for chunk in bytes.chunks(BULK_CHUNK_MAX_BYTES) {
             self.write_chunk(chunk).await?;
@@ -202,10 +198,6 @@ impl BulkWriter {
     }
 
     /// Sends the end-of-stream marker. Without the marker, the peer treats the stream as truncated.
-    ///
-    /// # Errors
-    ///
-    /// Returns the connection's I/O error.
     pub async fn finish(&mut self) -> io::Result<()> {
         self.write_chunk(&[]).await
     }

@@ -56,7 +56,7 @@ pub struct Identity {
     pub name: String,
     /// The advertised address of the server RPC port, as `host:port`.
     pub address: String,
-    /// The server's datacenter. A server of another one can only have the role [`Role::ForeignServer`].
+    /// The server's datacenter. A server of another datacenter can only have the role [`Role::ForeignServer`].
     pub datacenter: String,
     /// The server's build version. Informational only.
     pub version: String,
@@ -97,7 +97,7 @@ pub enum Role {
     Agent,
     /// A client agent that requests its certificate through `auto_encrypt`, and may do nothing else.
     Enrollee,
-    /// A server of another datacenter. It has its own kinds of streams, which never carry Raft messages.
+    /// A server of another datacenter. It may open only WAN streams, which never carry Raft messages.
     ForeignServer,
 }
 

@@ -91,7 +91,7 @@ impl ConnectionBudget {
         self.has_room_for_all_agents()
     }
 
-    /// Returns whether the reserved room is enough for two connections of every agent.
+    /// Returns whether the connection limit is high enough to reserve two connections for every client agent in the cluster.
     pub fn has_room_for_all_agents(&self) -> bool {
         let counts = self.0.lock();
         counts.agents.saturating_mul(2) <= counts.reserved_max()

@@ -15,9 +15,9 @@ use crate::error::AdmitError;
 /// The methods run on the connection tasks and must not block. Spawn a task for work that takes more than a
 /// few microseconds of CPU time.
 pub trait Handler: Send + Sync + 'static {
-    /// Decides whether to accept a peer whose credentials, protocol version, datacenter and cluster have been
-    /// verified. Called for each inbound connection, and for each outbound one to another datacenter. The cluster of a
-    /// server in another datacenter is left to this method.
+    /// Decides whether to accept a peer whose credentials, protocol version, datacenter and cluster have been verified. Called
+    /// for each inbound connection, and for each outbound one to another datacenter. For a server of another datacenter, the
+    /// transport does not check the cluster ID, so this method must.
     ///
     /// # Errors
     ///
@@ -26,10 +26,6 @@ pub trait Handler: Send + Sync + 'static {
 
     /// Decides whether to keep a lasting connection with the process of `remote`, whichever side dialed. Not called for
     /// one-shot RPCs, through which a refused process can still find out why.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason for rejecting the process.
     fn admit_process(&self, _remote: &RemotePeer, _carries_raft: bool) -> Result<(), AdmitError> {
         Ok(())
     }

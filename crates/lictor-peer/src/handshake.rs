@@ -340,7 +340,8 @@ fn authorize_foreign(local: &LocalPeer, remote: &RemotePeer) -> Result<(), Hands
         return admitted
             .map_err(|error| HandshakeError::RejectedLocally(truncate_reason(&error.to_string())));
     } else if ours == theirs {
-        // `retry_join_wan` often lists the servers of all datacenters.
+        // The peer belongs to this server's own cluster. That is no misconfiguration, because `retry_join_wan` often lists the
+        // servers of all datacenters.
         return Err(HandshakeError::SelfConnection);
     } else {
         format!(

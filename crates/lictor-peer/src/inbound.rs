@@ -170,10 +170,6 @@ impl Drop for ConnectionPermit<'_> {
 
 /// Listens on `address` like [`TcpListener::bind`], but lets thousands of connections wait to be accepted instead of 128.
 /// The kernel drops any further attempt, and its client repeats it only after a second.
-///
-/// # Errors
-///
-/// Returns an error if the address is in use or not available.
 pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
@@ -280,8 +276,8 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
     let _rpc_guard = matches!(stream_kind, StreamKind::OneShotRpc | StreamKind::Rpc)
         .then(|| shared.rpc_connections.token());
     if stream_kind == StreamKind::OneShotRpc {
-        // This is no contact with the peer: the caller may be a copy of it.
-        // Ignore a timeout: the connection is then closed, which fails the RPC on the calling server.
+        // This is no contact with the peer: the caller may be a clone of it. Ignore a timeout: the connection is then closed,
+        // which fails the RPC on the calling server.
         let _ = timeout(
             ONE_SHOT_RPC_TIMEOUT,
             rpc::serve(stream, handler, &remote, &local.limits, || {}, &shared.closing),
@@ -356,7 +352,8 @@ fn admit(
     slot.map(Some).ok_or(NoRoom)
 }
 
-/// Passes the RPCs of another datacenter's server to the handler. The connection counts like one of its bulk streams.
+/// Passes the RPCs of another datacenter's server to the handler. The connection counts against that server's limit on bulk
+/// streams.
 async fn serve_wan_rpcs(shared: &Shared, stream: Stream, remote: &Arc<RemotePeer>) {
     let (local, from) = (&shared.local, (remote.role, remote.identity.raft_id));
     let Some(_permit) = shared.incoming.admit_bulk_stream(from, &local.limits) else {
@@ -392,7 +389,8 @@ async fn serve_bulk(shared: &Shared, stream: Stream, remote: &Arc<RemotePeer>, i
         );
         return;
     };
-    // The reserved room belongs to this datacenter's client agents.
+    // A first tunnel may use the connections that are reserved for this datacenter's client agents. Another datacenter's
+    // servers must not take those.
     let class = if is_first && remote.role != Role::ForeignServer {
         ConnectionClass::FirstTunnel
     } else {

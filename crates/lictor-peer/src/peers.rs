@@ -420,10 +420,6 @@ impl Peers {
 
     /// Like [`call_address`](Self::call_address), but presents no certificate. The server grants the role
     /// [`Role::Enrollee`](crate::Role::Enrollee) if it issues certificates through `auto_encrypt`.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`call_address`](Self::call_address).
     pub async fn call_as_enrollee(
         &self,
         address: &str,

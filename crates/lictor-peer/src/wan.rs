@@ -72,8 +72,9 @@ fn closed() -> NotSentReason {
     NotSentReason::Unreachable("the connection to the server has closed".to_owned())
 }
 
-/// Dials a server of another datacenter. Every kind of silence is reported as [`NotSentReason::Timeout`], because callers
-/// wait for a silent server, but not for one that refuses.
+/// Dials a server of another datacenter. A timeout of the connection or of the handshake is reported as
+/// [`NotSentReason::Timeout`]. Callers keep waiting for a datacenter that is silent, but fail at once if all of its servers
+/// refuse connections.
 pub(crate) async fn dial(
     local: &LocalPeer,
     address: &str,

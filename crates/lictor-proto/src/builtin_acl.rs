@@ -33,7 +33,7 @@ impl AclTokenRow {
 }
 
 impl AclSet {
-    /// Returns whether the command writes a policy, a role or a global token. Only the primary datacenter may.
+    /// Returns whether the command writes a policy, a role or a global token. Only the primary datacenter may write those.
     pub fn is_global(&self) -> bool {
         match &self.row {
             Some(acl_set::Row::Token(token)) => !token.local,
@@ -42,7 +42,8 @@ impl AclSet {
         }
     }
 
-    /// Makes a token that was requested with a lifetime live from `now_ns`, which is Unix time.
+    /// If the token was requested with a TTL, sets its creation time to `now_ns` (Unix time) and its expiry time to one TTL
+    /// later.
     pub fn start_token_ttl(&mut self, now_ns: u64) {
         let ttl_ns = std::mem::take(&mut self.token_ttl_ns);
         if let Some(acl_set::Row::Token(token)) = &mut self.row

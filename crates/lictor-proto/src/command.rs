@@ -16,7 +16,7 @@ use crate::v1::{
 /// The members of a cluster agree on a version that all of them support, and never write a command that needs
 /// a higher one.
 ///
-/// Version 2 adds network coordinates, the autopilot settings of Consul Enterprise, writes that can be repeated,
+/// Version 2 adds network coordinates, the autopilot settings of Consul Enterprise, the deduplication of retried writes,
 /// federation with its nodeless sessions, and ACL replication.
 ///
 /// Every release supports version 1. Negative service ports require it, although no release has a lower version.
@@ -122,7 +122,7 @@ impl Command {
                 services.map(ServiceRow::min_cluster_version).max().unwrap_or(0)
             }
             Self::CoordinateSet(_) | Self::ClockTick(_) | Self::AclReplicate(_) => 2,
-            Self::Restore(restore) if restore.keeps_acl_copies => 2,
+            Self::Restore(restore) if restore.keeps_replicated_acls => 2,
             Self::SessionCreate(create) => create.session.as_ref().map_or(0, SessionRow::min_cluster_version),
             Self::Adopt(adopt) => adopt
                 .sessions

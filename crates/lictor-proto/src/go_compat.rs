@@ -44,10 +44,6 @@ pub enum ParseDurationError {
 }
 
 /// Parses an unsigned decimal number like Go's `strconv.ParseUint`, which accepts only digits.
-///
-/// # Errors
-///
-/// Returns an error if the syntax is invalid or the value is out of range.
 pub fn parse_uint(text: &[u8]) -> Result<u64, ParseUintError> {
     if text.is_empty() || !text.iter().all(u8::is_ascii_digit) {
         return Err(ParseUintError::Syntax(text.to_vec()));

@@ -121,10 +121,6 @@ pub fn unknown_field(name: &str) -> String {
 }
 
 /// Decodes a string. `null` becomes an empty string.
-///
-/// # Errors
-///
-/// Returns [`DecodeError::WrongType`] for any other value.
 pub fn string(value: Value, field: &str) -> Result<String, DecodeError> {
     match value {
         Value::Null => Ok(String::new()),
@@ -134,10 +130,6 @@ pub fn string(value: Value, field: &str) -> Result<String, DecodeError> {
 }
 
 /// Decodes a boolean. `null` becomes `false`.
-///
-/// # Errors
-///
-/// Returns [`DecodeError::WrongType`] for any other value.
 pub fn flag(value: &Value, field: &str) -> Result<bool, DecodeError> {
     match value {
         Value::Null => Ok(false),
@@ -147,10 +139,6 @@ pub fn flag(value: &Value, field: &str) -> Result<bool, DecodeError> {
 }
 
 /// Decodes an integer. `null` becomes 0.
-///
-/// # Errors
-///
-/// Returns [`DecodeError::WrongType`] if the value is not an integer in range for `N`.
 pub fn number<N: TryFrom<i128> + Default>(value: &Value, field: &str) -> Result<N, DecodeError> {
     if value.is_null() {
         return Ok(N::default());
@@ -162,10 +150,6 @@ pub fn number<N: TryFrom<i128> + Default>(value: &Value, field: &str) -> Result<
 }
 
 /// Decodes a list of strings. Returns `None` for `null`.
-///
-/// # Errors
-///
-/// Returns [`DecodeError::WrongType`] for any other value.
 pub fn strings(value: Value, field: &str) -> Result<Option<Vec<String>>, DecodeError> {
     match value {
         Value::Null => Ok(None),
@@ -179,10 +163,6 @@ pub fn strings(value: Value, field: &str) -> Result<Option<Vec<String>>, DecodeE
 }
 
 /// Returns the items of a list of objects, without those that are `null`. `null` is treated as an empty list.
-///
-/// # Errors
-///
-/// Returns [`DecodeError::WrongType`] if the value is not a list.
 pub fn list(value: Value, field: &str) -> Result<Vec<Value>, DecodeError> {
     match value {
         Value::Null => Ok(Vec::new()),
@@ -192,10 +172,6 @@ pub fn list(value: Value, field: &str) -> Result<Vec<Value>, DecodeError> {
 }
 
 /// Returns the fields of an object, in their original order. `null` is treated as an empty object.
-///
-/// # Errors
-///
-/// Returns [`DecodeError::WrongType`] for any other value.
 pub fn object(value: Value, field: &str) -> Result<Map<String, Value>, DecodeError> {
     match value {
         Value::Null => Ok(Map::new()),
@@ -205,10 +181,6 @@ pub fn object(value: Value, field: &str) -> Result<Map<String, Value>, DecodeErr
 }
 
 /// Decodes a map of strings. Also returns whether the value was `null`.
-///
-/// # Errors
-///
-/// Returns [`DecodeError::WrongType`] if the value is not a map of strings.
 pub fn string_map(value: Value, field: &str) -> Result<(BTreeMap<String, String>, bool), DecodeError> {
     let is_null = value.is_null();
     let entries = object(value, field)?.into_iter();

@@ -117,7 +117,7 @@ impl fmt::Debug for SessionId {
     }
 }
 
-/// The identity of a write, which is the same in all attempts to get it into the Raft log. It cannot be guessed.
+/// The ID that all retries of a write share, by which the leader deduplicates them. It cannot be guessed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct WriteId(pub [u8; 16]);
 
@@ -128,8 +128,8 @@ impl WriteId {
     }
 }
 
-/// Returns whether the cluster with the ID `later` has the same origin as `earlier`, and has been recovered from quorum
-/// loss more often. Of an ID's 16 bytes, the first ten identify the origin, and the next two count recoveries.
+/// Returns whether the cluster with the ID `later` descends from the same cluster as `earlier`, through more runs of
+/// `lictor recover`. Of an ID's 16 bytes, the first ten identify the original cluster, and the next two count its recoveries.
 pub fn is_recovered_cluster(later: &[u8], earlier: &[u8]) -> bool {
     let split = |id: &[u8]| {
         let (origin, rest) = id.split_first_chunk::<10>()?;

@@ -107,10 +107,6 @@ impl JsonArraySplitter {
     }
 
     /// Checks that the input contained a complete array.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the array is truncated.
     pub fn finish(&self) -> Result<(), JsonSplitError> {
         match self.state {
             ScanState::End => Ok(()),

@@ -44,7 +44,7 @@ fn generate(proto: &Path, out: &Path) -> Result<(), Box<dyn Error>> {
     prost_build::Config::new()
         .bytes(["."])
         .btree_map(["."])
-        // Every write moves its `Command` several times, so the rare large variants must not set its size.
+        // Every write moves its `Command` several times, so box the rare large variants to keep the enum small.
         .boxed(".lictor.v1.Entry.command.register")
         .boxed(".lictor.v1.Entry.command.acl_set")
         .boxed(".lictor.v1.Entry.command.acl_bootstrap")

@@ -43,7 +43,7 @@ use crate::{AttemptError, ConnectionError, ProxyMetrics};
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without a request after which a connection is closed. It exceeds the usual interval of session renewals.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same time for a connection to another datacenter, which takes five round trips to open.
+/// Like [`IDLE_TIMEOUT`], for a connection to another datacenter. It is longer, because reopening takes five round trips.
 const DISTANT_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a class uses the connections of the others after it has failed to open one.
 const BORROW_FOR: Duration = Duration::from_secs(5);
@@ -81,10 +81,10 @@ impl RequestClass {
     /// All classes, in the order of their discriminants.
     pub const ALL: [Self; 3] = [Self::Small, Self::Large, Self::Blocking];
 
-    /// Returns the limits for a server in this datacenter, or else in a distant one.
+    /// Returns the limits for a server in this datacenter, or with `is_distant` for one in another datacenter.
     ///
-    /// A response needs one round trip per window, so distant servers get larger windows, and fewer requests in return.
-    /// If every client stops reading, one datacenter's responses occupy 2 GiB.
+    /// A response needs one round trip per flow-control window, so another datacenter gets larger windows. It gets fewer
+    /// concurrent requests in return: if every client stops reading, the buffered responses of one datacenter occupy 2 GiB.
     const fn limits(self, is_distant: bool) -> ClassLimits {
         const KIB: u32 = 1024;
         const MIB: u32 = 1024 * KIB;

@@ -14,11 +14,12 @@ use crate::write_headers::{X_APPLIED, X_WRITE};
 pub const X_WAITED_MS: HeaderName = HeaderName::from_static("x-lictor-waited-ms");
 /// The client agent's `performance.rpc_hold_timeout` in milliseconds, unless it is the default.
 pub const X_HOLD_MS: HeaderName = HeaderName::from_static("x-lictor-hold-ms");
-/// The log index of a client agent's last write on the direct path, for which a stale read waits briefly.
+/// The leader's applied index after the last write that a client agent has sent straight to it. The upstream server
+/// briefly delays a stale read until it has applied that index, so that the agent's clients see their own writes.
 pub const X_LAST_WRITE: HeaderName = HeaderName::from_static("x-lictor-last-write");
-/// The percent-encoded name of the client agent from which a server has the request that it forwards.
+/// When a server forwards a request that it got from a client agent: the percent-encoded name of that agent.
 pub const X_ORIGIN_NODE: HeaderName = HeaderName::from_static("x-lictor-origin-node");
-/// The datacenter from which a server that lags has the request that it forwards, if that is another one.
+/// When a lagging server forwards a request that it got from another datacenter: the name of that datacenter.
 pub const X_ORIGIN_DATACENTER: HeaderName = HeaderName::from_static("x-lictor-origin-datacenter");
 
 /// The methods of the API's routes.
@@ -38,7 +39,7 @@ const KEPT_HEADERS: [HeaderName; 11] = [
     header::ACCEPT,
     HeaderName::from_static("last-event-id"),
 ];
-/// The number of [`KEPT_HEADERS`], at their start, that only a write keeps.
+/// The first this many [`KEPT_HEADERS`] are kept only for writes.
 const WRITE_HEADERS: usize = 3;
 
 /// Headers that apply only to the client's connection with this agent, or that a client must not set. They are not forwarded.
@@ -62,7 +63,7 @@ const HOP_BY_HOP: [HeaderName; 13] = [
 /// The head of a request that can be retried.
 #[derive(Debug, Clone)]
 pub struct ForwardedRequest {
-    /// One of [`METHODS`]. A reference keeps a blocking query small.
+    /// One of [`METHODS`]. A reference is smaller than a `Method`, which matters with thousands of open blocking queries.
     method: &'static Method,
     target: Box<str>,
     /// Header values, each with the index of its name in [`KEPT_HEADERS`].
@@ -72,7 +73,7 @@ pub struct ForwardedRequest {
     pub arrived: Instant,
     pub(crate) wait: Option<Duration>,
     pub(crate) is_stale: bool,
-    /// Whether a client agent sends this read to the leader, if it has a direct path.
+    /// Whether a client agent sends this read straight to the leader, if it has a connection there.
     pub is_for_leader: bool,
 }
 
@@ -84,7 +85,7 @@ impl ForwardedRequest {
     pub fn new(parts: &Parts, wait: Option<Duration>, is_stale: bool) -> Self {
         let is_read = parts.method == Method::GET;
         let first = if is_read { WRITE_HEADERS } else { 0 };
-        // A request has few headers, so this is cheaper than a lookup of each name.
+        // Iterate over the request's few headers, which is cheaper than looking up each of the kept names.
         let headers = parts.headers.iter().filter_map(|(name, value)| {
             let (index, _) = (0_u8..)
                 .zip(&KEPT_HEADERS)
@@ -111,7 +112,7 @@ impl ForwardedRequest {
         }
     }
 
-    /// Adds a header of this process's own. It replaces any that the request had.
+    /// Sets a header that this process adds to the request. It replaces any header of that name from the API client.
     pub fn set_header(&mut self, name: HeaderName, value: HeaderValue) {
         self.extra_headers.reserve_exact(1);
         self.extra_headers.push((name, value));
@@ -158,7 +159,8 @@ pub(crate) fn with_time_waited(mut request: Request<()>, waited: Duration) -> Re
 
 fn build_request(method: Method, target: Option<PathAndQuery>, mut headers: HeaderMap) -> Request<()> {
     match hold_timeout() {
-        // An API client must not choose the timeout.
+        // This agent uses the default timeout. Remove the header in case the API client has set it, or the server would
+        // use the client's value.
         RPC_HOLD_TIMEOUT => headers.remove(X_HOLD_MS),
         timeout => headers.insert(
             X_HOLD_MS,

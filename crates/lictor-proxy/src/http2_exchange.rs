@@ -148,7 +148,7 @@ impl UpstreamBody {
             && let Some(data) = self.rest.data().await
         {
             let data = data?;
-            // An error here also surfaces on the next read.
+            // Ignore the error: the next read of the stream reports it too.
             let _ = self.rest.flow_control().release_capacity(data.len());
             self.buffered = if self.buffered.is_empty() {
                 data

@@ -12,7 +12,8 @@
 //! from `?wait`. Writes that cannot be repeated stay with their server for as long as it is reachable. An event stream
 //! ends when another server takes the place of its own.
 //!
-//! A client agent first tries the leader for a request that is marked for the direct path, if it has a connection there.
+//! A client agent sends a request that only the leader can answer straight to the leader, if it has a connection there.
+//! This is called the *direct path*.
 //!
 //! API clients do not block each other, because each [`RequestClass`] has its own connections.
 //! When an API client disconnects,
@@ -81,9 +82,9 @@ pub struct ProxyMetrics {
     pub in_flight: AtomicUsize,
     /// Number of requests that were not forwarded for lack of capacity.
     pub refused: Counter,
-    /// Number of requests that a client agent has sent to the leader on the direct path.
+    /// Number of requests that a client agent has sent straight to the leader, instead of through its upstream server.
     pub direct: Counter,
-    /// Number of those requests that continued at the upstream server.
+    /// Number of requests that were sent straight to the leader, but had to be retried at the upstream server.
     pub direct_fallbacks: Counter,
 }
 
@@ -105,7 +106,7 @@ pub enum ForwardError {
     /// No server responded, and the request had no effect.
     #[error("{0}")]
     Failed(String),
-    /// A write may have had an effect. Holds the reason why it was not repeated, or why that did not help.
+    /// A write may have been applied. Holds the reason why it was not retried, or why the retries did not reveal its result.
     #[error("rpc error making call: {0}; the outcome is unknown")]
     OutcomeUnknown(String),
 }
@@ -139,7 +140,7 @@ impl Proxy {
         self.pool.capacity(class)
     }
 
-    /// Returns whether a server is currently chosen.
+    /// Returns whether the destination currently has a server to which requests are sent.
     pub fn has_server(&self) -> bool {
         self.destination.server().is_some()
     }
@@ -153,7 +154,8 @@ impl Proxy {
         }
     }
 
-    /// Returns the value of [`X_LAST_WRITE`] for a stale read, if this agent has just written on the direct path.
+    /// Returns the value of [`X_LAST_WRITE`] for a stale read, if this client agent has recently sent a write straight
+    /// to the leader.
     pub fn last_write(&self) -> Option<HeaderValue> {
         Some(self.destination.last_direct_write()?.0.into())
     }
@@ -164,10 +166,6 @@ impl Proxy {
     }
 
     /// Sends a read, and retries it until a server responds or its deadline passes.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if no server has responded.
     pub async fn read(
         &self,
         class: RequestClass,
@@ -177,7 +175,7 @@ impl Proxy {
         let arrived = request.arrived;
         if request.is_for_leader
             && let Some((permit, abandoned)) = self.pool.acquire_direct()
-            // Box this future, so that it does not enlarge that of a blocking query.
+            // Box this future, so that it does not enlarge the future of every blocking query.
             && let Some(response) = Box::pin(self.read_directly(permit, abandoned, request)).await
         {
             return Ok(box_body(response, guard));
@@ -187,7 +185,8 @@ impl Proxy {
         if class != RequestClass::Blocking
             && let Some(permit) = self.pool.try_acquire(class)
         {
-            // Even a first attempt can be late: a client agent may have repeated the read at this server.
+            // Report the time that has passed, even on the first attempt. A client agent may have sent this read to
+            // another server first, and the time spent there counts against the read's timeout.
             match self.try_read(permit, request, arrived.elapsed()).await {
                 Ok((response, _)) => return Ok(box_body(response, guard)),
                 Err(conn_error) => {
@@ -224,14 +223,15 @@ impl Proxy {
         let end = Box::pin(async move {
             tokio::select! {
                 () = deadline.leader_lost(&destination) => {}
-                // The former server may be cut off from the cluster. Its stream would then fall silent while keys change.
+                // End the event stream when this process switches to another server. The previous server may be cut off
+                // from the cluster, and its stream would then stay open but miss every change.
                 () = destination.replaced(server) => {}
             }
         });
         Ok(response.map(|body| EventStreamBody::new(body.holding(guard), end).boxed_unsync()))
     }
 
-    /// Sends a read to the leader. Returns `None` if it must continue at the upstream server.
+    /// Sends a read straight to the leader. Returns `None` if the read must be retried at the upstream server.
     async fn read_directly(
         &self,
         permit: StreamPermit,
@@ -241,8 +241,9 @@ impl Proxy {
         self.metrics.direct.inc();
         let exchange = async { permit.send_read(request.to_request()).ok()?.await.ok() };
         let response = abandoned.run_until_cancelled(exchange).await.flatten();
-        // A former leader that is stopping or has diverged fails reads that the upstream server can still serve.
-        // That server also has its own rate limit. After the hold timeout, it would only delay the same error.
+        // After a 5xx or a 429, retry at the upstream server. A former leader that is stopping or has diverged fails
+        // reads that the upstream server can still serve, and each server has its own rate limit. Once the hold timeout
+        // has passed, a retry would only delay the same error.
         let is_final = |status: StatusCode| {
             !status.is_server_error() && status != StatusCode::TOO_MANY_REQUESTS
                 || request.arrived.elapsed() >= hold_timeout()
@@ -356,7 +357,7 @@ impl Proxy {
         tokio::select! {
             biased;
             response = response => match response {
-                // A read gets this status for no other reason.
+                // A server responds to a read with status 503 only when it is shutting down.
                 Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
                     Err(conn_error("the server is shutting down".to_owned()))
                 }

@@ -58,8 +58,8 @@ impl ReadDeadline {
     /// Waits until the response is overdue. A server that is still sending other responses may
     /// finish its backlog, because an error would only make the client add to its load.
     ///
-    /// Only the read's own connection counts. After a short cut, that one may wait for seconds to retransmit, while the
-    /// others already work again.
+    /// Only data on the read's own connection extends the wait. After a short network outage, that connection may wait
+    /// for seconds to retransmit while the others already work again, and their traffic must not keep the read waiting.
     async fn overdue(self, conn: &LatestConn) {
         let Some(latest) = self.latest else {
             return pending().await;

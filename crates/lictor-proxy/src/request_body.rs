@@ -11,12 +11,12 @@ use lictor_http_transport::UnreadBody;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-/// Maximum size of one body that is kept for a repeat.
+/// Maximum size of one body that is kept in memory for a retry.
 const RECORDED_MAX_BYTES: usize = 8 << 20;
 /// Maximum total size of the bodies that are kept, not counting their first [`REPLAYABLE_BYTES`].
 const TOTAL_MAX_BYTES: usize = 64 << 20;
-/// The part of each body that is always kept, so that large uploads cannot take the repeats away from small writes. The
-/// limit on connections bounds these parts.
+/// The first this many bytes of each body are kept regardless of [`BodyBudget`]. Small writes can thus be retried even
+/// while large uploads have used up the budget. The limit on connections bounds this memory.
 pub const REPLAYABLE_BYTES: usize = 16 << 10;
 /// Maximum number of frames of one body that are kept. Each one may keep a whole read buffer allocated.
 const FRAMES_MAX: usize = 2048;
@@ -99,7 +99,8 @@ impl Source {
         if is_over_budget || self.recorded_bytes > RECORDED_MAX_BYTES || recorded.len() == FRAMES_MAX {
             return self.discard();
         }
-        // A client that sends a few bytes at a time must not pin a read buffer with each.
+        // A frame keeps its whole read buffer allocated. Copy small frames, so that a client that sends a few bytes at
+        // a time cannot pin one buffer per frame.
         let is_fragment = !recorded.is_empty() && data.len() < 4096;
         recorded.push(if is_fragment {
             Bytes::copy_from_slice(data)

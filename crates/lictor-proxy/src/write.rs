@@ -1,4 +1,7 @@
-//! Forwards a write, and repeats it as its [`OutgoingWrite`] allows.
+//! Forwards a write to a server, and retries it if the response is lost and its [`OutgoingWrite`] allows that.
+//!
+//! A retry is safe because every attempt carries the write's *identity*, an idempotency key by which the leader
+//! recognizes a duplicate.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +23,8 @@ use crate::{RETRY_DELAY, box_body, forwarded_request};
 /// Some API clients half-close their connection just to mark the end of a request. A half-close therefore
 /// counts as a disconnect only after a forwarded write has been pending for this long, or before it is repeated.
 const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
-/// The least time that a write gets for its repeats. Noticing a dead connection can take all of the hold timeout.
+/// Minimum time left for the retries of a write after its connection is lost. Detecting the dead connection can use up
+/// the whole hold timeout, which would leave no time for a retry.
 const REPEAT_TIME_MIN: Duration = Duration::from_secs(2);
 
 type Exchange = BoxFuture<'static, Result<Response<UpstreamBody>, WriteError>>;
@@ -31,29 +35,31 @@ pub struct ForwardedWrite {
     /// The request without its body, from [`write_request`](crate::write_request) or
     /// [`ForwardedRequest::to_request`](crate::ForwardedRequest::to_request).
     pub request: Request<()>,
-    /// The body, which must not have been read by this reader.
+    /// The request body, positioned at its start.
     pub body: ReplayBody,
-    /// The identity of the write, and its attempts so far.
+    /// The write's identity (its idempotency key), and the record of its attempts so far.
     pub write: OutgoingWrite,
-    /// The source of the committed index in the identity.
+    /// Where to get the committed log index that the write's identity includes.
     pub since: WritesSince,
-    /// The time from which all attempts count their wait.
+    /// When the request arrived at the first agent. Each attempt tells the server how much time has passed since then.
     pub arrived: Instant,
-    /// The state of the client's connection, if a disconnect shows only as a half-close.
+    /// The API client's connection, if its disconnect is visible only as a TCP half-close. Used to cancel the write.
     pub progress: Option<Arc<RequestProgress>>,
-    /// Whether a client agent sends the first attempt to the leader, if it has a direct path. The write must be repeatable.
+    /// Whether a client agent sends the first attempt straight to the leader, if it has a connection there. Set it only
+    /// for a write that is safe to retry, because a failed attempt is retried at the upstream server.
     pub is_for_leader: bool,
 }
 
-/// The source of the committed index that the identity of a write needs.
+/// Where a write gets the committed log index that its identity includes. The leader looks for an earlier attempt of
+/// the write among the entries after that index.
 #[derive(Debug, Clone)]
 pub enum WritesSince {
-    /// The cluster of the server to which the write is sent.
+    /// Use an index of the cluster of the server that receives the write.
     Destination,
-    /// The datacenter of this name, to which that server passes the write on. If the server knows no index there, the write
-    /// gets no identity.
+    /// Use an index of the datacenter with this name, to which the receiving server forwards the write. If that server
+    /// knows no such index, the write is sent without an identity.
     Datacenter(Box<str>),
-    /// None, so that the write gets no identity.
+    /// Use no index, and send the write without an identity.
     Omitted,
 }
 
@@ -63,7 +69,8 @@ struct Attempts {
     class: RequestClass,
     deadline: Instant,
     has_lost_connection: bool,
-    /// An abandoned attempt to wait for a lock. Cancelling it would give up the position that the next one takes over.
+    /// An earlier attempt that may still be waiting in a lock's queue at the previous server. It stays open during the
+    /// retry, because cancelling it would make the session lose its position in the queue.
     abandoned: Option<Exchange>,
 }
 
@@ -85,7 +92,8 @@ impl Proxy {
             .progress
             .clone()
             .filter(|_| class == RequestClass::Small);
-        // A request may have waited for a lock on the server that now forwards it. That time was not spent looking for a server.
+        // The hold timeout limits the search for a server. A blocking request may already have waited here for a lock
+        // for longer than that, so its timeout starts now, and not at its arrival.
         let deadline = match class {
             RequestClass::Blocking => Instant::now(),
             _ => forwarded.arrived,
@@ -117,7 +125,8 @@ impl Proxy {
             Err(error) if attempts.forwarded.write.is_in_doubt() => {
                 Err(ForwardError::OutcomeUnknown(match error {
                     ForwardError::OutcomeUnknown(reason) => reason,
-                    // Clients take the texts of other errors to mean that the write had no effect.
+                    // An earlier attempt may have been applied, and a later one has failed. Do not report the later
+                    // error: a client takes a text such as "No cluster leader" to mean that the write had no effect.
                     _ => "the response was lost, and no server has confirmed the write since".to_owned(),
                 }))
             }
@@ -142,7 +151,9 @@ impl Proxy {
             }
         }
         loop {
-            // A leader that has restarted declines an index from before its start, so each attempt asks for a newer one.
+            // The identity of a write to another datacenter includes a committed index of that datacenter. A leader
+            // that has restarted declines an index from before its start, because it cannot look for duplicates that
+            // far back. So fetch a new index for each attempt, unless an earlier attempt may have been applied.
             if let WritesSince::Datacenter(name) = &attempts.forwarded.since
                 && !attempts.forwarded.write.is_in_doubt()
             {
@@ -217,7 +228,8 @@ impl Proxy {
         let Some(identity) = forwarded.write.start(Some(committed)) else {
             return Ok(None);
         };
-        // A renewal changes nothing that a read returns.
+        // Ask the leader for its applied index, so that this agent's next stale reads can wait for the write. An
+        // idempotent write, such as a session renewal, changes nothing that a read returns.
         if !forwarded.write.is_idempotent() {
             (forwarded.request.headers_mut()).insert(X_APPLIED, HeaderValue::from_static(""));
         }
@@ -225,7 +237,7 @@ impl Proxy {
         let result = attempts
             .send(permit, identity, body, abandoned.cancelled())
             .await?;
-        // The upstream server has its own rate limit.
+        // If the leader's rate limit has refused the write, retry at the upstream server, which applies a limit of its own.
         let is_over_limit = |(response, end): &(Response<_>, AttemptEnd)| {
             *end == AttemptEnd::Refused
                 && matches!(
@@ -241,15 +253,16 @@ impl Proxy {
         }
         attempts.forwarded.request.headers_mut().remove(X_APPLIED);
         self.metrics.direct_fallbacks.inc();
-        // The client may have given up, and sent a newer write elsewhere. Its connection notices that during this pause, and
-        // cancels the repeat.
+        // Pause before the retry. The API client may have disconnected, and sent a newer write to another agent, which
+        // the retry would overwrite. The pause lets this agent notice the disconnect and cancel the write.
         tokio::time::sleep(RETRY_DELAY).await;
         Ok(None)
     }
 }
 
 impl Attempts {
-    /// Makes one attempt. Returns the response if it is for the client, or else the reason to try again.
+    /// Sends the write once. Returns `Ok(Ok(_))` with a response to pass to the client, or `Ok(Err(_))` with the reason
+    /// for a retry.
     async fn send(
         &mut self,
         permit: StreamPermit,
@@ -260,7 +273,7 @@ impl Attempts {
         let server = permit.server();
         match self.exchange(permit, identity, body, left).await {
             Ok(mut response) => {
-                // A server that got no identity has not marked its response.
+                // A server reports how an attempt has ended only if the attempt had an identity. Any other response is final.
                 let end = identity.map_or(AttemptEnd::Completed, |_| {
                     take_attempt_end(response.headers_mut())
                 });
@@ -272,8 +285,8 @@ impl Attempts {
         }
     }
 
-    /// Sends a write once. If it can be repeated, the attempt ends when this process has `left` the server. Otherwise it lasts
-    /// for as long as the server is reachable.
+    /// Sends the write once, and waits for the response. `left` completes when this process switches to another server.
+    /// A write that is safe to retry stops waiting then. Any other write waits for as long as the server is reachable.
     async fn exchange(
         &mut self,
         permit: StreamPermit,
@@ -302,7 +315,7 @@ impl Attempts {
         exchange.await
     }
 
-    /// Returns the response if it is for the client, or else the reason to try again.
+    /// Decides whether a server's response is final. Returns the response if so, or else the reason for a retry.
     fn judge_response(
         &mut self,
         server: RaftId,
@@ -318,13 +331,15 @@ impl Attempts {
                 return unknown("the response was lost, and the server could not repeat the write");
             }
             Verdict::Unknown => return unknown("the leader did not respond"),
-            // A request that has waited for a lock has spent its time on a server, not looking for one.
+            // A blocking write may have waited for a lock until long after its deadline, and then its server has
+            // stopped or lost the leader. Give the write a new deadline, so that it has time to find another server.
             Verdict::Retry
                 if self.class == RequestClass::Blocking && (is_stopping || end == AttemptEnd::Lost) =>
             {
                 self.record_lost_connection();
             }
-            // The leader may have declined the index in the identity. Only the process that has chosen it can choose another.
+            // This process only relays the write. If the leader has declined the index in the identity as too old, a retry
+            // from here would be declined again. Pass the response back to the sender, which can choose a newer index.
             Verdict::Retry if write.is_relayed() && !write.is_in_doubt() && !is_stopping => {
                 return Ok(Ok(response));
             }
@@ -344,7 +359,7 @@ impl Attempts {
         }))
     }
 
-    /// Returns the reason to try again after an attempt without a response.
+    /// Handles an attempt that got no response. Returns the reason for a retry, or fails if the write cannot be retried.
     fn judge_failure(&mut self, server: RaftId, error: WriteError) -> Result<ConnectionError, ForwardError> {
         let (end, reason) = match error {
             WriteError::NotSent(error) => (AttemptEnd::Declined, error.to_string()),
@@ -363,7 +378,8 @@ impl Attempts {
         })
     }
 
-    /// Gives the write time for its repeats.
+    /// Extends the deadline after a lost connection, so that the write has time for retries. A write that does not
+    /// block gets only one extension.
     fn record_lost_connection(&mut self) {
         let is_first = !std::mem::replace(&mut self.has_lost_connection, true);
         let (now, arrived) = (Instant::now(), self.forwarded.arrived);
@@ -377,7 +393,8 @@ impl Attempts {
         }
     }
 
-    /// Makes a half-close cancel the write. A client that has gone may have sent a newer write, which a repeat would overwrite.
+    /// From now on, cancels the write if the API client half-closes its connection. A client that has given up may send
+    /// a newer write elsewhere, and a retry of the old write would overwrite it.
     fn watch_for_disconnect(&self) {
         if let Some(progress) = &self.forwarded.progress {
             progress.mark_blocking();

@@ -1,5 +1,5 @@
-//! The headers with which a forwarded write carries its identity, and with which the server tells how the attempt has
-//! ended. No API client can set or see them.
+//! The internal headers of a forwarded write. The request carries the write's identity (its idempotency key), and the
+//! response reports whether the attempt had an effect. API clients can neither set nor see these headers.
 
 use std::fmt::Write as _;
 
@@ -7,11 +7,13 @@ use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use lictor_node::{AttemptEnd, WriteIdentity};
 use lictor_proto::LogIndex;
 
-/// The identity of an attempt: the nonce in hexadecimal, and three numbers, separated by dots.
+/// Request header with the [`WriteIdentity`], as `NONCE.SINCE.SENT_AT.ATTEMPT`. The nonce is in hexadecimal.
 pub(crate) const X_WRITE: HeaderName = HeaderName::from_static("x-lictor-write");
-/// How the attempt has ended. A response without this header is a refusal, whichever layer of the server has sent it.
+/// Response header with the [`AttemptEnd`]. Its absence means `Refused`, so that a rejection by any layer of the
+/// server, such as the rate limit, is reported correctly.
 const X_ATTEMPT: HeaderName = HeaderName::from_static("x-lictor-attempt");
-/// In the response to a write on the direct path: the server's applied index. The request asks for it with an empty value.
+/// Response header with the leader's applied index after a write. A client agent that writes straight to the leader
+/// asks for it by sending this header with an empty value.
 pub const X_APPLIED: HeaderName = HeaderName::from_static("x-lictor-applied");
 
 /// The length of the longest [`X_WRITE`].
@@ -29,7 +31,8 @@ pub(crate) fn encode_identity(identity: &WriteIdentity) -> Option<HeaderValue> {
     )
     .ok()?;
     let mut value = HeaderValue::try_from(text).ok()?;
-    // HTTP/2 then keeps the value out of its compression table, where it would only evict other headers.
+    // Every value is unique. Marking it as sensitive keeps it out of HTTP/2's compression table, where it would only
+    // evict useful headers.
     value.set_sensitive(true);
     Some(value)
 }
@@ -50,7 +53,7 @@ pub fn decode_identity(headers: &HeaderMap) -> Option<Option<WriteIdentity>> {
     fields.next().is_none().then_some(Some(identity))
 }
 
-/// Returns the response header for an attempt that has ended in this way, if it needs one.
+/// Returns the response header that reports `end`. A refusal is reported by the absence of the header.
 pub fn attempt_header(end: AttemptEnd) -> Option<(HeaderName, HeaderValue)> {
     let text = match end {
         AttemptEnd::Completed => "completed",

@@ -9,7 +9,7 @@ use lictor_proto::v1::{CheckRow, DnsLookup, DnsLookupReply, NodeRow, ServiceRow}
 use crate::definition::{Failover, Service};
 use crate::instances::Instance;
 
-/// The tags of a WAN address, in the order of preference.
+/// The keys in `TaggedAddresses` that can hold a WAN address, in the order of preference.
 const WAN_TAGS: [&str; 3] = ["wan", "wan_ipv4", "wan_ipv6"];
 
 /// An instance from another datacenter, with its node and checks.
@@ -36,11 +36,11 @@ impl FailoverResult {
     }
 }
 
-/// Executes `query` in its failover datacenters, one after the other, until one has an instance. A datacenter that fails is
-/// passed over.
+/// Executes `query` in its failover datacenters, one after the other, until one has an instance. A datacenter that returns an
+/// error is skipped.
 ///
-/// `others` has the names of the other datacenters, nearest first, and `ask` sends a lookup to the one at a position. `lookup`
-/// supplies the token and the consistency mode.
+/// `others` has the names of the other datacenters, nearest first, and `ask` sends a lookup to the datacenter at the given
+/// position in `others`. `lookup` supplies the token and the consistency mode.
 pub async fn fail_over<F: Future<Output = Result<DnsLookupReply, String>>>(
     query: &Service,
     mut lookup: DnsLookup,

@@ -99,7 +99,8 @@ use snapshots::SnapshotTransfers;
 /// A member that cannot campaign considers its leader lost after this many maximum election timeouts without
 /// contact.
 const LEADER_LOST_TIMEOUTS: usize = 2;
-/// The ticks after which a heartbeat counts as late. One allows for the phase of the leader's ticks, and one for jitter.
+/// The number of ticks beyond the heartbeat interval after which a heartbeat counts as late. One tick allows for the offset
+/// between the leader's ticks and this member's, and one for network jitter.
 const HEARTBEAT_SLACK_TICKS: usize = 2;
 
 /// The Raft state machine of one member. Performs no I/O except log reads. Owned by the Raft thread.
@@ -335,16 +336,18 @@ impl<R: LogReader> Core<R> {
 
     /// Returns the number of ticks up to the next one that has work, which is at least 1. The caller may sleep until then.
     ///
-    /// It must deliver the ticks that have elapsed *before* any other input. Otherwise they would count towards the time after
-    /// a heartbeat, and this member could vote while the leader still holds its lease.
+    /// After waking, the caller must deliver the elapsed ticks *before* any other input. If it delivered a heartbeat first, the
+    /// earlier ticks would count as time since that heartbeat. The election timeout would then end early, and this member could
+    /// vote while the leader still holds its lease.
     pub fn ticks_until_due(&self) -> usize {
         let raft = &self.raw.raft;
         let idle_ticks = match raft.state {
-            // A stalled write must be noticed in time.
+            // Take every tick while a write to the log is pending, so that a stalled disk is detected on time.
             _ if !self.pending_writes.is_empty() => 0,
             StateRole::Leader => self.ticks_until_heartbeat(),
-            // A follower sleeps until a heartbeat is late, and not for its whole election timeout. After a pause of its process,
-            // the elapsed ticks would otherwise start an election ahead of the heartbeats that wait in its sockets.
+            // A follower sleeps only until a heartbeat is late, which limits the ticks that it catches up on. If it slept for
+            // its whole election timeout and its process was paused, it would count all those ticks on resuming, and start an
+            // election before reading the heartbeats that wait in its sockets.
             StateRole::Follower if raft.leader_id != INVALID_ID => {
                 (self.config.heartbeat_ticks + HEARTBEAT_SLACK_TICKS).saturating_sub(raft.election_elapsed)
             }

@@ -148,17 +148,9 @@ pub struct RecoveredLog {
 /// entries that it knows to exist.
 pub trait LogReader: Clone + Send + 'static {
     /// Returns the entries in `low..high` whose payloads fit in `max_bytes`, but always at least one.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`LogError`] if reading fails or an entry is missing.
     fn entries(&self, low: LogIndex, high: LogIndex, max_bytes: u64) -> Result<Vec<LogEntry>, LogError>;
 
     /// Returns the term of the entry at `index`.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`LogError`] if reading fails or the entry is missing.
     fn term(&self, index: LogIndex) -> Result<Term, LogError>;
 
     /// Estimates the stored size of the entries in `low..high`. The result need only cover the entries that

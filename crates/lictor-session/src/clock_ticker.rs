@@ -4,11 +4,12 @@ use lictor_proto::MonoTime;
 use lictor_proto::v1::ClockTick;
 use lictor_state::CLOCK_LEAD_MAX_MS;
 
-/// Relates the cluster clock to this server's clock. Every server keeps one, so a new leader also counts the election.
+/// Tracks how much time has passed on this server's clock since the last tick of the cluster clock. Followers track it too, so
+/// that a new leader's first tick includes the time of the election.
 #[derive(Debug)]
 pub(crate) struct ClockTicker {
     clock_ms: u64,
-    /// The time at which the cluster clock had that reading.
+    /// The time on this server's clock at which the cluster clock was at `clock_ms`.
     read_at: MonoTime,
     /// The time of this server's last proposal.
     proposed_at: MonoTime,

@@ -28,7 +28,7 @@ impl ExpiryBuckets {
     }
 
     pub(crate) fn add(&mut self, index: ConsulIndex, now: MonoTime) {
-        // A follower takes no buckets, so it merges the expired ones.
+        // Only the leader removes expired buckets. Merge them into one, so that they do not pile up on a follower.
         if self.by_time.keys().nth(1).is_some_and(|second| *second <= now)
             && let Some(expired) = self.take_expired(now)
         {
@@ -48,7 +48,8 @@ impl ExpiryBuckets {
         std::mem::replace(&mut self.by_time, later).into_values().max()
     }
 
-    /// Makes the buckets cover the `newest` pending deletion. Empties them if there is none.
+    /// Makes sure that the items up to the index `newest` will be reaped, by scheduling that index unless a bucket already
+    /// covers it. `None` means that nothing is left to reap, and clears the buckets.
     pub(crate) fn cover(&mut self, newest: Option<ConsulIndex>, now: MonoTime) {
         match newest {
             Some(index) if self.by_time.values().all(|covered| *covered < index) => self.add(index, now),

@@ -14,15 +14,20 @@ use crate::SessionManager;
 /// Maximum number of timers in one part of a hand-over. The successor blocks renewals while it applies a part.
 pub const HANDOVER_TIMERS_MAX: usize = 4096;
 
-/// After a longer time without a leader, all timers start again in full. Clients may have backed off.
+/// After a longer time without a leader, the hand-over is ignored and all timers start again in full. Clients may have backed
+/// off after their failed renewals, and need the time.
 const OUTAGE_MAX_MS: u64 = 3000;
 
-/// The least time that a hand-over leaves to a timer. A renewal that waited for the election needs it to arrive.
+/// The minimum time that a timer has left after a hand-over. A renewal that was held up by the election needs this time to
+/// reach the new leader.
 const GRACE_MS: u64 = 500;
 
 impl SessionManager {
-    /// Returns the lifetimes that remained at `verified_at`, in parts and the most urgent first. Those of leases are measured
-    /// at `evict_by`, before their renewals began to wait. The caller adds the fields that identify the leader.
+    /// Returns the remaining TTLs for the next leader, split into messages, with the most urgent first. The caller adds the
+    /// fields that identify this leader.
+    ///
+    /// Sessions are measured at `verified_at`, when a quorum last confirmed this leader. Leases of lock queue entries are
+    /// measured at `evict_by`, which is earlier if their renewals were waiting for the disk or the apply stage.
     pub fn hand_over(
         &self,
         verified_at: MonoTime,
@@ -49,13 +54,15 @@ impl SessionManager {
         if outage_ms > OUTAGE_MAX_MS || handover.restored_index != self.restored_index() {
             return false;
         }
-        // Never count from before the measurement, even if the two leaders' clocks put the election there.
+        // The remaining times count from this leader's election, but never from before the old leader measured them. Clock
+        // drift between the two servers could suggest that order, and the timers would then expire early.
         let from = self
             .started_at
             .max(MonoTime(now.0.saturating_sub(handover.age_ms)));
         let deadline = |remaining_ms| from.plus_ms(remaining_ms).max(now.plus_ms(GRACE_MS));
         for session in &handover.sessions {
-            // A client that chooses its IDs may have replaced the session in an entry that the sender never applied.
+            // Skip a session that was created after the sender's applied index. A client may have destroyed the old session and
+            // created a new one with the same ID, which must not inherit the old deadline.
             let is_same = |id: &SessionId| {
                 state
                     .session(*id)

@@ -12,10 +12,12 @@ use crate::clock_ticker::ClockTicker;
 use crate::expiry_buckets::ExpiryBuckets;
 use crate::key_timers::KeyTimers;
 
-/// Interval between ticks of the cluster clock while a key has a TTL or a lock-delay. A restart loses at most one.
+/// Interval between ticks of the cluster clock while a key has a TTL or a lock-delay. A restart loses at most the time since
+/// the last tick.
 const TICK_INTERVAL_MS: u64 = 1000;
 
-/// A new leader derives all deadlines again if it has applied ticks this much faster than they were proposed.
+/// A server that replays its log applies ticks faster than real time, and starts its timers late. If the ticks have gained this
+/// much, the server recomputes all deadlines from the cluster clock when it becomes the leader.
 const CATCH_UP_MIN_MS: u64 = 250;
 
 /// Tracks the deadlines of lock-delays, key TTLs, tombstones and idle fair locks.
@@ -31,7 +33,8 @@ pub struct KeyDeadlines {
     empty_queues: ExpiryBuckets,
     clock: ClockTicker,
     applied_through: ConsulIndex,
-    /// The state's [`State::restored_at`]. An index identifies a write only between two restores.
+    /// The state's [`State::restored_at`]. A restore can reuse indexes, so timers from before it must not be matched with later
+    /// writes by index.
     restored_at: u64,
 }
 
@@ -59,8 +62,8 @@ impl KeyDeadlines {
         deadlines
     }
 
-    /// Keeps the deadlines that `old` has for the same writes, where they are earlier. A follower that loads a Raft snapshot has
-    /// timed those writes more exactly than the cluster clock.
+    /// Keeps the deadlines that `old` has for the same writes, where they are earlier. After a follower has loaded a Raft
+    /// snapshot, its new timers come from the cluster clock, which underestimates ages. Its old timers are more exact.
     pub fn keep_earlier(&mut self, old: &Self) {
         if self.restored_at == old.restored_at {
             self.delays.keep_earlier(&old.delays);
@@ -68,9 +71,11 @@ impl KeyDeadlines {
         }
     }
 
-    /// Corrects the timers from `state`, whose effects have all been applied to them. A new leader calls this.
+    /// Corrects the timers when this server becomes the leader. All effects of `state` must have been applied to them.
     ///
-    /// A server that replays its log starts each timer long after its write. An earlier reap may also have been lost.
+    /// If the server has replayed its log, it started each timer long after the write, so the timers are shortened to their
+    /// ages on the cluster clock. Reaping is also scheduled again, because a proposal to reap may have been lost with an
+    /// earlier leadership.
     pub fn reconcile(&mut self, state: &State, now: MonoTime) {
         if self.clock.take_gained_ms() >= CATCH_UP_MIN_MS {
             self.delays.shorten(now, remaining_delays(state));
@@ -200,8 +205,8 @@ impl KeyDeadlines {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Returns the tick of the cluster clock that the caller must propose, if one is due. `interval_ms` is the interval
-    /// that the caller needs for timers of its own.
+    /// Returns the tick of the cluster clock that the caller must propose, if one is due. `interval_ms` is the interval between
+    /// ticks that the caller needs for failed agents. It applies while no key has a TTL or a lock-delay.
     pub fn due_clock_tick(&mut self, interval_ms: Option<u64>, now: MonoTime) -> Option<ClockTick> {
         self.clock.take_due(self.tick_interval_ms().or(interval_ms)?, now)
     }

@@ -28,14 +28,14 @@ impl KeyTimers {
             .insert(key, round_up_deadline(deadline), (set_index, deadline));
     }
 
-    /// Moves timers forward to the time that `(key, set_index, remaining_ms)` rows give them, if that is earlier.
+    /// Shortens each timer to the `remaining_ms` in its `(key, set_index, remaining_ms)` row. Never extends a timer.
     pub(crate) fn shorten(&mut self, now: MonoTime, rows: impl Iterator<Item = (Bytes, u64, u64)>) {
         for (key, set_index, ms) in rows {
             self.move_forward(key, ConsulIndex(set_index), now.plus_ms(ms));
         }
     }
 
-    /// Moves timers forward to the deadlines that `other` has for the same writes, if those are earlier.
+    /// Shortens each timer to the deadline that `other` has for the same write. Never extends a timer.
     pub(crate) fn keep_earlier(&mut self, other: &Self) {
         for (key, (set_index, deadline)) in other.0.iter() {
             self.move_forward(key.clone(), *set_index, *deadline);

@@ -94,9 +94,10 @@ impl QueueLeases {
         queues
     }
 
-    /// Returns the leases that remained at `measured_at`.
+    /// Returns the time that each lease had left at `measured_at`, for the next leader.
     pub(crate) fn hand_over(&self, measured_at: MonoTime) -> impl Iterator<Item = LeaseHandover> {
-        // The successor learns by itself which requests have left. Another may join before that.
+        // Leave out the entries whose requests have all left. They are due at once, but a new request may join one before the
+        // next leader applies the hand-over, and would then be evicted. That leader finds abandoned entries by itself.
         let running = self.entries.iter().filter(move |(_, entry)| {
             !entry.is_abandoned() && entry.deadline < entry.full_deadline(measured_at)
         });
@@ -108,7 +109,7 @@ impl QueueLeases {
         })
     }
 
-    /// Moves a lease's deadline forward, unless it has been renewed since the previous leader measured it.
+    /// Shortens a lease to `deadline`, unless it has been renewed since the previous leader measured it.
     pub(crate) fn inherit(&mut self, old: &LeaseHandover, deadline: MonoTime) {
         let is_later = self.entries.get(&old.index).is_some_and(|entry| {
             let is_same = (entry.lease.lease, entry.lease.is_holder) == (old.lease, old.is_holder);

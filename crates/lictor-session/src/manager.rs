@@ -137,7 +137,8 @@ impl SessionManager {
         self.sessions.expired(now, max)
     }
 
-    /// Records that the cluster had no leader for at least `lasted_ms` before this one. Only [`Self::silence`] depends on it.
+    /// Records that the cluster had no leader for at least `lasted_ms` before this leader took over. This only appears in the
+    /// result of [`Self::silence`], and changes no deadline.
     pub fn record_outage(&mut self, lasted_ms: u64) {
         self.sessions.outage_ms = self.sessions.outage_ms.max(lasted_ms);
     }

@@ -57,7 +57,7 @@ pub(crate) struct SessionTimers {
     /// session's real deadline.
     by_id: DeadlineQueue<SessionId, SessionTimer>,
     stall: StallDetector,
-    /// The least time for which the cluster had no leader before these timers started.
+    /// A lower bound of how long the cluster had no leader before these timers started.
     pub(crate) outage_ms: u64,
 }
 
@@ -104,7 +104,7 @@ impl SessionTimers {
         }
     }
 
-    /// Returns the lifetimes that remained at `measured_at`.
+    /// Returns the time that each session had left at `measured_at`, for the next leader.
     pub(crate) fn hand_over(&self, measured_at: MonoTime) -> impl Iterator<Item = SessionHandover> {
         self.by_id.iter().filter_map(move |(id, session)| {
             let remaining_ms = session.deadline.ms_since(measured_at);
@@ -116,7 +116,7 @@ impl SessionTimers {
         })
     }
 
-    /// Moves a session's deadline forward, unless the session has been renewed since the election.
+    /// Shortens a session's timer to `deadline`, unless the session has been renewed since the election.
     pub(crate) fn inherit(&mut self, id: SessionId, deadline: MonoTime, since: SilenceStart) {
         let is_later =
             |session: &&SessionTimer| session.since == SilenceStart::Takeover && session.deadline > deadline;

@@ -21,7 +21,7 @@ pub(crate) struct StallDetector {
     /// those stalls.
     grace_periods: u32,
     longest_ms: u64,
-    /// The end of the last stall, and the least time that it lasted.
+    /// The end of the last stall, and a lower bound of its duration in milliseconds.
     last_stall: (MonoTime, u64),
 }
 
@@ -55,7 +55,7 @@ impl StallDetector {
         self.last_poll = now;
     }
 
-    /// Returns the least duration of the last stall if that ended after `start`, and otherwise 0.
+    /// Returns a lower bound of the duration of the last stall if that ended after `start`, and otherwise 0.
     pub(crate) fn stalled_ms_since(&self, start: MonoTime) -> u64 {
         let (ended_at, lasted_ms) = self.last_stall;
         if ended_at > start { lasted_ms } else { 0 }

@@ -91,10 +91,6 @@ impl Client {
     }
 
     /// Processes the reply to the client's last request.
-    ///
-    /// # Errors
-    ///
-    /// Returns a violation if the reply breaks an invariant.
     pub(crate) fn on_reply(&mut self, reply: &Reply, context: &mut ClientContext<'_>) -> CheckResult {
         match self {
             Self::Registers(client) => client.on_reply(reply, context),

@@ -8,7 +8,7 @@
 //!                    ├─ network: delay, loss, duplication, reordering, partitions (also one-way), lost responses
 //!                    ├─ faults: power loss, kills, pauses, slow disks, stalled apply, clock drift, lost machines,
 //!                    │          full disks, truncated and corrupt files, long delays, snapshot restores,
-//!                    │          slow and failing reads of values, scaling, moves, wipes, copies of servers
+//!                    │          slow and failing reads of values, scaling, moves, wipes, clones of servers
 //!                    ├─ clients: registers, counters, transfers, locks, fair locks, key TTLs, blocking queries
 //!                    └─ checkers: after every step, and over all histories at the end
 //! ```

@@ -116,7 +116,8 @@ impl Network {
         is_delayed.then(|| delays.random.below(LONG_DELAY_MAX))
     }
 
-    /// Returns the delay of each delivered copy of a packet. `random` decides only the latency of a healthy link.
+    /// Returns the delay of each delivery of a packet, including any duplicate. `random` decides only the latency of a healthy
+    /// link.
     pub(crate) fn delivery_delays(
         &mut self,
         body: &PeerMessage,
@@ -140,8 +141,8 @@ impl Network {
 }
 
 impl Loss {
-    /// Returns the extra delay of each delivered copy of a packet. RPCs are never duplicated: real connections
-    /// deliver them at most once, and executing one twice would give a wrong response.
+    /// Returns the extra delay of each delivery of a packet. RPCs are never duplicated: real connections deliver them at most
+    /// once, and executing one twice would give a wrong response.
     fn delays(&mut self, body: &PeerMessage) -> Vec<Micros> {
         let random = &mut self.random;
         let twice = random.below(1000) < self.duplicated_permille && matches!(body, PeerMessage::Raft(_));

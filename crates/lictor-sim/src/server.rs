@@ -138,7 +138,7 @@ impl SimContext<'_> {
 /// A simulated machine.
 pub(crate) struct SimServer {
     pub(crate) id: u64,
-    /// Equal to `id`, unless the machine is a copy of another.
+    /// Equal to `id`, unless the machine is a clone of another.
     pub(crate) raft_id: u64,
     /// The number of the machine's address. At most one running machine has it.
     pub(crate) host: u64,
@@ -254,8 +254,8 @@ impl SimServer {
         }
     }
 
-    /// Returns a machine on `host` with a copy of this one's disk.
-    pub(crate) fn copy(&self, id: u64, host: u64) -> Self {
+    /// Returns a clone of this machine on `host`, with a copy of this one's disk.
+    pub(crate) fn clone_on_host(&self, id: u64, host: u64) -> Self {
         Self {
             raft_id: self.raft_id,
             record: self.record.image(),
@@ -289,11 +289,11 @@ impl SimServer {
             .inspect(|transport| transport.disconnect(machine));
     }
 
-    /// Returns whether the process has found that it is a copy of a running server.
-    pub(crate) fn is_duplicate(&self) -> bool {
+    /// Returns whether the process has found that it is a clone of a running server.
+    pub(crate) fn is_clone(&self) -> bool {
         self.process
             .as_ref()
-            .is_some_and(|process| process.member.is_duplicate())
+            .is_some_and(|process| process.member.is_clone())
     }
 
     /// Makes the simulator's copy of the log match the entries that are left on the disk, which a power
@@ -556,10 +556,6 @@ impl SimServer {
 
     /// Kills the process. With `power_loss`, unsynced disk writes can be lost too. Returns the (client,
     /// request ID) pairs of the requests in flight.
-    ///
-    /// # Errors
-    ///
-    /// Returns a violation if the log cannot be written.
     pub(crate) fn crash(
         &mut self,
         power_loss: bool,
@@ -619,7 +615,8 @@ impl Process {
         self.sim_node.node()
     }
 
-    /// Returns the index that this server reports to its client agents, if its cluster deduplicates writes.
+    /// Returns the committed index that this server gives its client agents to send with their writes, or `None` if the cluster
+    /// does not deduplicate writes.
     pub(crate) fn writes_since(&self) -> Option<LogIndex> {
         self.sim_node.writes_since()
     }
@@ -695,7 +692,8 @@ impl Process {
                 let is_txn = entry.is_some_and(|entry| matches!(entry.command, Some(Command::Txn(_))));
                 let mut response = self.member.handle_rpc(&packet.sender.server, kind, body);
                 if is_txn || kind == SimMember::RECALL_WRITE {
-                    // The results of a transaction contain values.
+                    // These responses can contain a transaction's results, so building them reads stored values on behalf of a
+                    // client.
                     response = self.values.polled_as(Reader::Client, response);
                 } else if kind == SimMember::FETCH_VALUE {
                     response = self.values.polled_as(Reader::Repair, response);

@@ -133,7 +133,7 @@ pub(crate) struct World {
     random: SplitMix,
     /// The machines that must end the run as the voters of the cluster.
     servers: BTreeMap<u64, SimServer>,
-    /// The machines that must stay out of the cluster: copies, replaced servers and servers of other clusters.
+    /// The machines that must stay out of the cluster: clones, replaced servers and servers of other clusters.
     outsiders: BTreeMap<u64, SimServer>,
     /// The IDs that the replacements of lost machines have had. Each is used once.
     replacement_ids: BTreeSet<u64>,
@@ -167,10 +167,6 @@ pub(crate) struct World {
 }
 
 /// Runs the simulation for one seed with the faults of `profile`. With `verbose`, prints a trace to stderr.
-///
-/// # Errors
-///
-/// Returns a [`Failure`] with the first invariant violation.
 pub fn run(profile: &Profile, seed: u64, verbose: bool) -> Result<Report, Failure> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build();

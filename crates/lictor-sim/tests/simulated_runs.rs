@@ -97,7 +97,7 @@ fn invariants_hold_under_faults() {
         moves > 0,
         wipes > 0,
         returns > 0,
-        copies > 0,
+        clones > 0,
         strangers > 0,
         broken_links > 0,
         voter_changes > 0,

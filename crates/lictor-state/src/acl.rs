@@ -161,12 +161,12 @@ impl State {
         self.acl_bootstrap_index
     }
 
-    /// Returns whether ACLs have been neither bootstrapped nor copied, and there is no token besides the anonymous one.
+    /// Returns whether ACLs have been neither bootstrapped nor replicated, and there is no token besides the anonymous one.
     pub fn has_no_acl_data(&self) -> bool {
         self.acl_bootstrap_index == 0 && self.acl.tokens.len() <= 1
     }
 
-    /// Returns the cluster from which the policies, roles and global tokens were last copied.
+    /// Returns the cluster from which the policies, roles and global tokens were last replicated.
     pub fn acl_source(&self) -> Option<&AclSource> {
         self.acl.source.as_deref()
     }
@@ -178,13 +178,13 @@ impl State {
             Some(acl_delete::Row::Policy(id)) => self.acl_policy(id).is_some(),
             Some(acl_delete::Row::Role(id)) => self.acl_role(id).is_some(),
             Some(acl_delete::Row::AuthMethod(name)) => {
-                !delete.keeps_acl_copies && self.acl.tokens_by_method(name).any(|token| !token.local)
+                !delete.keeps_replicated_acls && self.acl.tokens_by_method(name).any(|token| !token.local)
             }
             Some(acl_delete::Row::BindingRule(_)) | None => false,
         }
     }
 
-    /// Returns whether batches of an incomplete copy are stored.
+    /// Returns whether an ACL replication has staged some batches, and has not applied its last one.
     pub fn has_staged_acl_changes(&self) -> bool {
         !self.acl.staged.is_empty()
     }

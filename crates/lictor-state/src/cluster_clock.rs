@@ -11,11 +11,12 @@ use lictor_proto::v1::{CheckRow, KvTtlRow, LockDelayRow};
 use crate::schema::CHECKS_OF_FAILED_NODES;
 use crate::{State, TableRow};
 
-/// The most by which a row may have started after the reading that it records. The clock stands still between two ticks.
+/// The maximum error of a timer's recorded start. The cluster clock advances only with ticks, so a timer that starts between
+/// two ticks records the earlier value. [`age_ms`] subtracts this error, so that no timer expires early.
 pub(crate) const START_ERROR_MAX_MS: u64 = 1500;
 
-/// The most by which a server's estimate of the cluster clock may lead the last tick that it applied. Without this lead,
-/// the clock would lose the time that each tick takes to commit.
+/// The maximum by which a server assumes the cluster clock to be ahead of the last tick that it has applied. A tick is applied
+/// some time after it was measured. Without this allowance, the clock would fall behind by that time with every tick.
 pub const CLOCK_LEAD_MAX_MS: u64 = 250;
 
 /// Returns a lower bound of the time since a row recorded `started_ms`, when the cluster clock reads `clock_ms`.
@@ -31,8 +32,8 @@ impl State {
         self.clock_ms
     }
 
-    /// Maps the starts of key TTLs and lock-delays with `of_key`, and those of failures with `of_node`. Returns the rows that
-    /// have changed.
+    /// Rewrites the recorded start times: those of key TTLs and lock-delays with `of_key`, and those of node failures with
+    /// `of_node`. Returns the rows that have changed.
     pub(crate) fn move_starts(
         &mut self,
         of_key: impl Fn(u64) -> u64,

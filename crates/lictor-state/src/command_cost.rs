@@ -57,10 +57,6 @@ pub(crate) fn cleanup_rows_for_lock(row: &KvRow) -> usize {
 impl State {
     /// Checks that applying `command` to this state copies at most [`COPIED_BYTES_MAX`] bytes between rows,
     /// and returns their number. Apply repeats the check, because the state may change after the command is proposed.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`CopyLimitExceeded`] if the command may copy more.
     pub fn check_copy_limit(&self, command: &Command) -> Result<usize, CopyLimitExceeded> {
         // The key of each entry in the index of sessions by check starts with the node name.
         let session_bytes = |row: &SessionRow| row.node.len().saturating_mul(bound_checks(row).count());

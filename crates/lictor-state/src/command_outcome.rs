@@ -29,8 +29,8 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Returns a copy to keep for a while, and the approximate number of bytes that it keeps in memory or on disk. The copy
-    /// does not refer to large values that the client does not receive.
+    /// Returns a copy of this outcome to keep for answering retries, and the approximate number of bytes that it keeps in
+    /// memory or on disk. The copy drops its references to large values that the client does not receive.
     pub fn retained(&self) -> (Self, usize) {
         let mut copy = self.clone();
         let mut bytes = size_of::<Self>();
@@ -203,7 +203,7 @@ pub enum Effect {
     },
     /// The cluster clock advanced.
     ClockAdvanced {
-        /// Its new reading.
+        /// The clock's new value, in milliseconds.
         clock_ms: u64,
     },
     /// A tombstone was written and must be reaped later.

@@ -45,7 +45,7 @@ pub(crate) fn unescape_name(escaped: &[u8]) -> Option<Vec<u8>> {
 pub(crate) struct Key(Vec<u8>);
 
 impl Key {
-    /// Starts a key that gets further parts. Most then need no reallocation.
+    /// Returns an empty key with enough capacity that appending its parts rarely reallocates.
     fn with_room() -> Self {
         Self(Vec::with_capacity(96))
     }

@@ -35,7 +35,7 @@
 //! only advances the applied index.
 
 mod acl;
-mod acl_copy;
+mod acl_replica;
 mod btree;
 mod catalog_selection;
 mod cluster_clock;
@@ -66,7 +66,7 @@ mod state_hash;
 mod value;
 mod value_repair;
 
-pub use acl_copy::{AclCopy, AclDiff, AclLosses};
+pub use acl_replica::{AclDiff, AclLosses, AclReplica};
 pub use btree::prefix_end;
 pub use catalog_selection::RowCounts;
 pub use cluster_clock::{CLOCK_LEAD_MAX_MS, age_ms};
@@ -141,7 +141,7 @@ pub struct State {
     fair_locks: FairLockTables,
     acl: AclTables,
     acl_bootstrap_index: u64,
-    /// The reading of the cluster clock.
+    /// The replicated count of elapsed milliseconds, from which the ages of key TTLs and lock-delays are derived.
     clock_ms: u64,
 }
 

@@ -65,7 +65,8 @@ impl State {
         // snapshot.
         state.session_ttl_min_ms = self.session_ttl_min_ms;
         state.set_large_value_min_bytes(self.large_value_min_bytes());
-        // All timers start again. A server of release 0.1.0 drops the clock's readings, and must get the same state.
+        // Reset the cluster clock, so that all timers start again. During an upgrade, a server of release 0.1.0 ignores the
+        // clock's fields in the snapshot, and all servers must arrive at the same state.
         state.clock_ms = 0;
         state.move_starts(|_| 0, |_| 0);
         let mut delays = IndexedTable::default();
@@ -85,17 +86,20 @@ impl State {
             holders.add(entry);
         }
         state.fair_locks.entries = holders;
-        // The snapshot may come from another cluster, so its ACL objects are not known to be copies.
+        // The snapshot may come from another cluster, so forget from which primary its ACL objects were replicated.
         (state.acl.staged, state.acl.source) = (IndexedTable::default(), None);
         state
     }
 
-    /// Gives a state from [`Self::restored`] the policies, roles and global tokens of `before`, if those are copies from a
-    /// primary datacenter. The snapshot's own would revive revoked tokens for as long as the primary is unreachable.
+    /// In a secondary datacenter, replaces the policies, roles and global tokens of a state from [`Self::restored`] with the
+    /// replicated ones in `before`, the state before the restore.
+    ///
+    /// The snapshot may have tokens that the primary has revoked since. They would otherwise work again until replication
+    /// catches up, which it cannot while the primary is unreachable.
     ///
     /// A local token is dropped if a global one has its accessor ID or secret.
     #[must_use]
-    pub fn with_acl_copies_of(mut self, before: &Self) -> Self {
+    pub fn with_replicated_acls_of(mut self, before: &Self) -> Self {
         if before.acl.source.is_none() {
             return self;
         }

@@ -251,10 +251,6 @@ impl KvRow {
     }
 
     /// Returns an equal row that contains its value. This may block on the disk.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Value::read`].
     pub fn with_inline_value(&self, cache: CachePolicy) -> Result<Self, ValueError> {
         if self.large_value().is_none() {
             return Ok(self.clone());

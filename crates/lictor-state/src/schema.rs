@@ -183,8 +183,8 @@ tables! {
     AclAuthMethod(Arc<AclAuthMethodRow>): 83, "acl_auth_method", acl.methods;
     /// ACL binding rules, keyed by ID.
     AclBindingRule(Arc<AclBindingRuleRow>): 84, "acl_binding_rule", acl.bindings;
-    /// The batches of an incomplete copy of the primary datacenter's ACLs, keyed by number. On disk they use RocksDB's default
-    /// column family, because release 0.1.0 refuses a checkpoint with a further one, even if that is empty.
+    /// The staged batches of an incomplete ACL replication, keyed by number. On disk they use RocksDB's default column family:
+    /// after a rollback, release 0.1.0 would refuse a checkpoint with an unknown column family, even an empty one.
     AclStaged(Arc<AclStagedRow>): 85, "default", acl.staged;
     /// Invalidated sessions that still have locks to release, keyed by ID.
     InvalidatedSession(Arc<InvalidatedSessionRow>): 90, "invalidated_session", kv.invalidated_sessions;

@@ -93,7 +93,8 @@ impl State {
         }
         let session = self.sessions.get(&id.0);
         let reason = session.map_or(LockEndReason::SessionEnded, |_| reason);
-        // A truncated node name could not be checked against ACL rules.
+        // Omit the session's name and node if the node's name is too long to record. Reading the record needs an ACL permission
+        // for that node, which cannot be checked against a truncated name.
         let session = session.filter(|row| row.node.len() <= TEXT_MAX_BYTES);
         Some(LockEnding {
             key: Bytes::copy_from_slice(key),
@@ -109,7 +110,8 @@ impl State {
     }
 }
 
-/// Removes the query from each URL in a check's output. A query may contain a token, and endings are logged.
+/// Removes the query string from each URL in a check's output. It may contain a token, and the output is logged when the check
+/// invalidates a session.
 fn without_queries(output: &str) -> String {
     let mut kept = String::new();
     for word in output.split_inclusive(|next: char| next.is_whitespace() || next == '"') {

@@ -163,9 +163,9 @@ impl State {
                 .iter()
                 .map(|row| self.sessions.growth(Some(row)))
                 .sum(),
-            // These commands are malformed, remove rows, or maintain existing ones. ACL bootstrap adds one
-            // token, which an operator may need in order to delete data. So may a lower `MaxBytes` in a retention
-            // rule. A copy of the primary datacenter's ACLs may revoke tokens.
+            // These commands are malformed, remove rows, or maintain existing ones. ACL bootstrap adds one token, which an
+            // operator may need in order to delete data. So may a lower `MaxBytes` in a retention rule. ACL replication must
+            // not stop at the quota, because it may revoke tokens.
             Command::KvSetTtl(_)
             | Command::KvLockEnqueue(_)
             | Command::KvDelete(_)

@@ -120,29 +120,17 @@ pub trait ValueStore: fmt::Debug + Send + Sync {
 
     /// Stores a value under an unused ID, and returns the ID. The value is readable at once, and durable after the
     /// next [`Self::flush`].
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ValueError::DiskFull`] or [`ValueError::Write`].
     fn put(&self, value: &[u8], sha256: &[u8; 32]) -> Result<u64, ValueError>;
 
-    /// Stores `value` under the ID that it has already, unless that copy is intact. Returns whether it did. Like
-    /// [`Self::put`], the change is durable after the next flush. The caller must hold the value, so that it is not
-    /// deleted meanwhile.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::put`].
+    /// Stores `value` under the ID that it has already, unless the stored replica is intact. Returns whether it did. Like
+    /// [`Self::put`], the change is durable after the next flush. The caller must hold the value, so that it is not deleted
+    /// meanwhile.
     fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<bool, ValueError>;
 
     /// Returns a value if that needs no I/O.
     fn get_cached(&self, stub: &ValueStub) -> Option<Bytes>;
 
     /// Returns a value. May block on the disk.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ValueError::Corrupt`] or [`ValueError::Read`].
     fn get(&self, stub: &ValueStub, cache: CachePolicy) -> Result<Bytes, ValueError>;
 
     /// Records that no row in memory refers to a value any more. Must not block, and must keep the value, because
@@ -153,17 +141,9 @@ pub trait ValueStore: fmt::Debug + Send + Sync {
     fn take_released(&self) -> Vec<ValueStub>;
 
     /// Deletes values. A crash may undo this until the next [`Self::flush`].
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::put`].
     fn delete(&self, stubs: &[ValueStub]) -> Result<(), ValueError>;
 
     /// Makes all earlier changes durable. Returns at once if there are none.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::put`].
     fn flush(&self) -> Result<(), ValueError>;
 
     /// Returns the store's metrics, without I/O.
@@ -187,7 +167,7 @@ struct SharedValue {
 enum Location {
     Memory(Bytes),
     Store(Arc<dyn ValueStore>, u64),
-    /// A client has written the stored value again. These contents serve reads until the stored copy is verified.
+    /// A client has written the stored value again. These contents serve reads until the stored replica is verified.
     Rewritten(Arc<dyn ValueStore>, u64, Bytes),
 }
 
@@ -236,8 +216,8 @@ impl LargeValue {
         !matches!(*self.0.location(), Location::Store(..))
     }
 
-    /// Writes the value to `store`, unless an intact copy is stored already, and frees its memory. Only one thread may
-    /// call this for a value.
+    /// Writes the value to `store`, unless an intact replica is stored already, and frees its memory. Only one thread may call
+    /// this for a value.
     ///
     /// # Errors
     ///
@@ -255,12 +235,8 @@ impl LargeValue {
         Ok(())
     }
 
-    /// Replaces a corrupt stored copy with `contents`, which the caller has compared with the digest. Returns whether
-    /// the copy was still corrupt. Blocks on the disk.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`ValueStore::repair`].
+    /// Replaces a corrupt stored replica with `contents`, which the caller has compared with the digest. Returns whether the
+    /// replica was still corrupt. Blocks on the disk.
     pub fn repair(&self, contents: &[u8]) -> Result<bool, ValueError> {
         match self.location() {
             Location::Memory(_) => Ok(false),
@@ -270,7 +246,7 @@ impl LargeValue {
         }
     }
 
-    /// Keeps the contents of a write that equals this value, because the stored copy may be corrupt. Does no I/O.
+    /// Keeps the contents of a write that equals this value, because the stored replica may be corrupt. Does no I/O.
     pub(crate) fn rewrite(&self, contents: Bytes) {
         if let Location::Store(store, id) = self.location() {
             *self.0.location() = Location::Rewritten(store, id, contents);
@@ -340,10 +316,6 @@ impl<'a> Value<'a> {
     }
 
     /// Returns the contents. This may block on the disk, so async tasks and the apply stage must not call it.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`ValueStore::get`].
     pub fn read(self, cache: CachePolicy) -> Result<ValueBytes<'a>, ValueError> {
         match self {
             Self::Inline(bytes) => Ok(ValueBytes::Borrowed(bytes)),
@@ -513,10 +485,6 @@ impl ValueLoader {
     }
 
     /// Returns the [`LargeValue`] for the contents of a loaded value, or `None` if they belong in their row.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Self::offload`].
     pub fn load(&self, value: &[u8]) -> Result<Option<LargeValue>, ValueError> {
         let large = LargeValue::copy_if_large(value, self.value_min_bytes());
         if let Some(large) = &large {
@@ -529,10 +497,6 @@ impl ValueLoader {
     }
 
     /// Moves a value out of memory if this loader writes to a store.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`SpaceLimit::admit`] and [`ValueStore::put`].
     pub fn offload(&self, value: &LargeValue) -> Result<(), ValueError> {
         let (ValueTarget::Store(store), true) = (&self.0, value.is_in_memory()) else {
             return Ok(());

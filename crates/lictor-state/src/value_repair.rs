@@ -16,9 +16,9 @@ const BATCH_ROWS_MAX: usize = 4096;
 /// The cost of passing a row, as a number of bytes. It slows the scrub of a state with many small values.
 const ROW_COST_BYTES: u64 = 16;
 
-/// Obtains the values whose stored copies are corrupt.
+/// Obtains the values whose stored replicas are corrupt.
 pub trait ValueRepair: fmt::Debug + Send + Sync {
-    /// Returns the value of `row` from another server, and replaces the stored copy. `cause` describes the corruption.
+    /// Returns the value of `row` from another server, and replaces the stored replica. `cause` describes the corruption.
     /// Blocks on the network.
     ///
     /// # Errors
@@ -56,11 +56,7 @@ pub struct ScrubBatch {
 }
 
 impl KvRow {
-    /// Returns the value like [`crate::Value::read`], but uses `repair` if the stored copy is corrupt.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of both.
+    /// Returns the value like [`crate::Value::read`], but uses `repair` if the stored replica is corrupt.
     pub fn read_or_repair(
         &self,
         repair: Option<&Arc<dyn ValueRepair>>,

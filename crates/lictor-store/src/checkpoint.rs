@@ -205,10 +205,6 @@ impl StateStore {
     }
 
     /// Durably records the initial membership of a new cluster.
-    ///
-    /// # Errors
-    ///
-    /// Returns a [`CheckpointError`] if the write or [`CheckpointStore::flush`] fails.
     pub fn bootstrap(&mut self, state: &State, members: Vec<u8>) -> Result<(), CheckpointError> {
         self.write(&WriteSet {
             meta: state.meta(),

@@ -164,10 +164,6 @@ impl DataDir {
     }
 
     /// Durably replaces the file at [`Self::peer_auth_path`].
-    ///
-    /// # Errors
-    ///
-    /// Returns [`StoreError::Io`] if the file cannot be written.
     pub fn save_peer_auth(&self, text: &str) -> Result<(), StoreError> {
         let path = self.peer_auth_path();
         write_atomic(&path, text.as_bytes()).map_err(|cause| StoreError::Io { path, cause })
@@ -227,10 +223,6 @@ pub struct KeyringFile(PathBuf);
 
 impl KeyringFile {
     /// Returns the stored keyring, primary key first, or `None` if there is none.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file cannot be read or is malformed.
     pub fn load(&self) -> io::Result<Option<Vec<Vec<u8>>>> {
         let text = match fs::read_to_string(&self.0) {
             Ok(text) => text,

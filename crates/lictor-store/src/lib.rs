@@ -70,7 +70,7 @@ fn base_options() -> rocksdb::Options {
     options.set_paranoid_checks(true);
     options.set_compression_type(rocksdb::DBCompressionType::Lz4);
     options.set_max_background_jobs(2);
-    // This is RocksDB's default limit.
+    // 36 level-0 files is the default at which RocksDB stops writes.
     write_stall::stop_at(&mut options, 36);
     options.set_stats_dump_period_sec(0);
     options.set_keep_log_file_num(2);

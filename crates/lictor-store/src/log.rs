@@ -143,10 +143,6 @@ impl RocksLog {
     }
 
     /// Like [`Self::open`], for a log that [`crate::DataDir::verify_state`] has already checked.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`Self::open`].
     pub fn open_verified(path: &Path, options: LogOptions) -> Result<Self, LogError> {
         let usage = DataVolume::containing(path).usage_or_unlimited();
         let options = LogOptions {

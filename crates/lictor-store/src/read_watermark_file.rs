@@ -26,10 +26,6 @@ pub struct WatermarkFile(File);
 impl WatermarkFile {
     /// Opens or creates the file, and rebuilds the parts that are unreadable. `state` is the applied position of
     /// the on-disk checkpoint, if the server has one.
-    ///
-    /// # Errors
-    ///
-    /// Returns any I/O error from creating or writing the file.
     pub fn open(path: &Path, state: Option<LogPosition>) -> io::Result<ReadWatermark> {
         let bytes = read(path);
         let is_new = state.is_none()
@@ -74,10 +70,6 @@ impl WatermarkFile {
 
     /// Durably clears the file of a stopped server. The server then restarts with its current log, even if that
     /// log lacks entries that it once acknowledged or served.
-    ///
-    /// # Errors
-    ///
-    /// Returns any I/O error from writing or syncing the file.
     pub fn clear(path: &Path) -> io::Result<()> {
         let store = Self::create(path)?;
         store.write_watermarks(&Watermarks::default())?;

@@ -8,8 +8,8 @@
 //!
 //! The database is created by the first put, so a server without large values has no files, cache or thread for it.
 //!
-//! A corrupt value fails only its own reads. A repair writes it again under the same key, so the checkpoint does not
-//! change, and the corrupt copy becomes garbage.
+//! A corrupt value fails only its own reads. A repair writes it again under the same key, so the checkpoint does not change,
+//! and the corrupt replica becomes garbage.
 
 mod blob_files;
 mod collector;

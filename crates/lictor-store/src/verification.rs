@@ -39,10 +39,6 @@ impl VerifiedState {
     }
 
     /// Opens the checkpoint and the value store for writing. Open the log with [`RocksLog::open_verified`] afterwards.
-    ///
-    /// # Errors
-    ///
-    /// Returns a [`StoreError`] if the files cannot be written.
     pub fn open(self) -> Result<(StateStore, OpenedState), StoreError> {
         let opened = self.checkpoint.open()?;
         if let Some(path) = self.outdated_release_file {

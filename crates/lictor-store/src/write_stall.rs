@@ -1,7 +1,8 @@
 //! Waits for RocksDB's write stalls outside of RocksDB.
 //!
-//! A write that stalls inside RocksDB keeps its place in the write queue. RocksDB's recovery from a background error needs
-//! that queue too, and both have been seen to wait forever. Writes therefore fail on a stall, and are repeated here.
+//! A write that stalls inside RocksDB blocks the write queue. If a background error then occurs, RocksDB's recovery waits for
+//! that queue while the write waits for the recovery, and both have been seen to hang forever. Writes are therefore set to fail
+//! on a stall, and are retried here.
 
 use std::error::Error;
 use std::time::Duration;
@@ -13,12 +14,13 @@ const RETRY_DELAY_MAX: Duration = Duration::from_millis(16);
 
 /// Makes a database stop writes at `level_zero_files`, and never merely slow them down.
 ///
-/// During a slowdown, RocksDB also counts the bytes of a write that it rejects. Each repeat of a large batch would add more
-/// debt than the pause before it repays, so that no write would pass until the slowdown ends.
+/// During a slowdown, RocksDB limits the write rate, and charges even a rejected write against that limit. Each retry of a
+/// large batch would use up more of the limit than the pause before it restores, so no write would pass until the slowdown
+/// ends.
 pub(crate) fn stop_at(options: &mut Options, level_zero_files: i32) {
     options.set_level_zero_slowdown_writes_trigger(level_zero_files);
     options.set_level_zero_stop_writes_trigger(level_zero_files);
-    // RocksDB replaces 0 with the limit at which it stops writes.
+    // With 0, RocksDB sets this slowdown limit to the hard limit, at which it stops writes.
     options.set_soft_pending_compaction_bytes_limit(0);
 }
 
@@ -29,7 +31,7 @@ pub(crate) fn write_options() -> WriteOptions {
     options
 }
 
-/// Repeats `write` while it fails because of a stall. A stall ends when a flush or a compaction finishes or fails.
+/// Retries `write` while it fails because of a stall. A stall ends when a flush or a compaction finishes or fails.
 pub(crate) fn retry<E: Error + 'static>(mut write: impl FnMut() -> Result<(), E>) -> Result<(), E> {
     let mut delay = RETRY_DELAY_MIN;
     loop {
@@ -65,8 +67,7 @@ mod tests {
 
     use super::*;
 
-    /// Opens a database with `files` level-0 files. Its compactions wait until `is_held` is cleared, which they do themselves
-    /// after 30 seconds.
+    /// Opens a database with `files` level-0 files. Its compactions wait until `is_held` is cleared, or for at most 30 seconds.
     fn open_held(dir: &Path, mut options: Options, files: usize, is_held: &'static AtomicBool) -> DB {
         let deadline = Instant::now() + Duration::from_secs(30);
         options.set_compaction_filter("held", move |_, _: &[u8], _: &[u8]| {
@@ -77,7 +78,8 @@ mod tests {
         });
         let db = DB::open(&options, dir).unwrap();
         for _ in 0..files {
-            // Files whose ranges overlap are merged rather than moved.
+            // Give all files the same key range, so that a compaction must merge them and runs the filter. It would only move
+            // files that do not overlap.
             db.put("key", "old").unwrap();
             db.put("last", "old").unwrap();
             db.flush().unwrap();

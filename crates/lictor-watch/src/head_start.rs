@@ -1,21 +1,23 @@
-//! Gives the oldest watcher of a released lock a head start, so that the others see its new holder.
+//! Gives the oldest blocking query on a released lock a head start: it responds first, and the others a few milliseconds later.
+//! Its client can take the lock meanwhile, so that the others see the new holder.
 //!
-//! Otherwise all watchers try to acquire the lock, and all but one fail. A loser that then finds the lock free again sleeps for
-//! five seconds in Consul's Go client.
+//! Otherwise all clients would see a free lock and try to acquire it, and all but one would fail. If the winner has released
+//! the lock by the time that a loser reads it again, Consul's Go client assumes a lock-delay and sleeps for five seconds.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The length of a head start. A watcher may be delayed by 5 ms, of which waking it twice takes a little. The watch thread ends
-/// a head start, because tokio's timers can be more than a millisecond late.
+/// The length of a head start. A watcher may be delayed by at most 5 ms, which leaves 0.1 ms for waking it. The watch thread
+/// times the head start, because tokio's timers can be more than a millisecond late.
 const HEAD_START: Duration = Duration::from_micros(4900);
 /// Maximum number of concurrent head starts. The watchers of further locks respond at once.
 const HEAD_STARTS_MAX: usize = 128;
 
 /// The head starts that have not ended.
 ///
-/// While a lock changes hands quickly, most contenders are between two queries at its release, and arrive one by one. Each would
-/// be the key's only waiter, so a head start is kept even while its key has none.
+/// A head start is kept even while no query waits on its key. When a lock changes hands quickly, most contenders are between
+/// two queries at the moment of the release, and their next queries arrive one by one. Each would otherwise be the oldest
+/// waiter, and respond at once.
 #[derive(Debug, Default)]
 pub(super) struct HeadStarts(Vec<HeadStart>);
 
@@ -32,9 +34,9 @@ struct HeadStart {
 }
 
 impl HeadStarts {
-    /// Returns `None` if the waiter with this `sequence` number need not wait after a release. Otherwise returns the end of the
-    /// head start, and whether this waiter is the first to wait for it.
-    /// `oldest` returns the lowest sequence number among the waiters of the key.
+    /// Starts or looks up the head start for the release of `key` at `index`. Returns `None` if the waiter with this `sequence`
+    /// number may respond at once. Otherwise returns the end of the head start, and whether this waiter is the first that must
+    /// wait. `oldest` returns the lowest sequence number among the waiters of the key.
     pub(super) fn join(
         &mut self,
         (key, index): (&Arc<[u8]>, u64),

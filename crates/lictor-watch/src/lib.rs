@@ -154,10 +154,6 @@ impl Shared {
 
 impl Registry {
     /// Creates a registry for at most `max_waiters` blocking queries, and starts its watch thread.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the thread cannot be spawned.
     pub fn new(max_waiters: usize) -> io::Result<Self> {
         let mut registry = Self::without_thread(max_waiters);
         registry.notifier.start()?;
@@ -180,10 +176,6 @@ impl Registry {
     }
 
     /// Registers a waiter for changes to any of `topics`. Read the state after this call, and then wait.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`TooManyWaiters`] if the registry is full.
     pub fn register(&self, topics: &[Topic<'_>]) -> Result<Waiter, TooManyWaiters> {
         let shared = &self.shared;
         let try_increment = |waiters| (waiters < shared.max_waiters).then_some(waiters + 1);
@@ -240,9 +232,12 @@ impl Registry {
         }
     }
 
-    /// Decides whether `waiter` may report that the lock on its first topic was released at `index`. The oldest waiter of the key
-    /// may, and gets `None`. The others get a time less than 5 ms after `now`, until which they should wait for the next change
-    /// instead. They are woken at that time.
+    /// Lets only the oldest blocking query on a lock respond at once to its release, so that the clients do not all race for
+    /// the lock.
+    ///
+    /// The lock is `waiter`'s first topic, and was released at `index`. Returns `None` if the waiter may respond now. Otherwise
+    /// returns a time less than 5 ms after `now`. The waiter should wait for the next change until then, and is woken at that
+    /// time.
     pub fn yield_to_oldest(&self, waiter: &Waiter, index: u64, now: Instant) -> Option<Instant> {
         let (id, registration) = waiter
             .registrations

@@ -39,7 +39,7 @@ struct WorkQueue {
 #[derive(Debug, Default)]
 struct PendingWork {
     spans: BTreeSet<(TableId, Span)>,
-    /// The spans to wake at a later time, one for each head start.
+    /// The spans to wake at a later time: the waiters of a released lock that wait while the oldest one goes first.
     timed: BTreeSet<(Instant, TableId, Span)>,
     stop: bool,
 }
@@ -85,7 +85,7 @@ impl Notifier {
 }
 
 impl PendingWork {
-    /// Moves the timed spans that are due to the others, and returns the time of the next.
+    /// Moves the spans that are due from `timed` to `spans`, and returns the time at which the next one is due.
     fn take_due(&mut self) -> Option<Instant> {
         while self.timed.first()?.0 <= Instant::now() {
             self.spans

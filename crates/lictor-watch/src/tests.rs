@@ -59,7 +59,7 @@ fn only_the_oldest_waiter_of_a_released_lock_goes_ahead() {
     let register = |key: &str| registry.register(&[Topic::Key(key.as_bytes())]).unwrap();
     let (other, gone, oldest) = (register("other"), register("lock"), register("lock"));
     drop(gone);
-    // It takes the first position in the key's list.
+    // This waiter reuses the list position that `gone` has freed, so the list's order is not the order of age.
     let younger = register("lock");
     let until = Some(now + Duration::from_micros(4900));
 

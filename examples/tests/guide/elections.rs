@@ -69,7 +69,7 @@ fn leader_stops_when_its_key_is_deleted_or_its_token_is_refused(language: Langua
     leader.await_output("leading with token", 2)?;
     let token = report.await_write(&leader)?;
 
-    // A successor has written, and the leader has not noticed its loss.
+    // Simulate a successor that has written with a higher token before the leader has noticed its loss.
     report.execute(&format!("UPDATE report SET token = {}, author = 0", token + 1))?;
     leader.await_output(&format!("the database refused token {token}"), 1)?;
     report.await_write(&leader)?;
@@ -101,7 +101,8 @@ fn leader_stops_before_its_session_can_expire_when_requests_hang(language: Langu
     let paused_at = Instant::now();
     server.pause()?;
     leader.await_output("stopped leading", 1)?;
-    // The last renewal may be a third of a TTL old, and the session lasts for two.
+    // The session expires two TTLs after its last renewal, which was at most a third of a TTL before the pause. The
+    // leader must have stopped by then.
     ensure!(paused_at.elapsed() < TTL * 5 / 3, "{}", leader.output());
 
     server.signal(Signal::CONT)?;
@@ -136,12 +137,13 @@ fn leader_survives(language: Language, fault: fn(&mut Server) -> Result<()>) -> 
         })?;
 
         fault(cluster.server_mut(victim))?;
-        // After one TTL, the leader can work only if it has renewed its session at another server.
+        // Keep the leader writing for a whole TTL. It can do that only if it has renewed its session at another server.
         let failed_at = Instant::now();
         while failed_at.elapsed() < TTL {
             report.await_write(&leader)?;
         }
-        // Autopilot does this once it has a replacement for the server.
+        // Deregister the failed server's node, as autopilot does once the server is replaced. The leader's session must
+        // survive that.
         let node = json!({"Node": cluster.server(victim).node()}).to_string();
         ensure!(
             cluster

@@ -52,7 +52,7 @@ impl Language {
                 python.arg(repository_path(&format!("examples/python/{name}.py")));
                 python
             }
-            // `go run` would keep signals from the program.
+            // Build the program and run it directly, because `go run` would not pass signals on to it.
             Self::Go => {
                 let program = dir.join(name);
                 if !program.exists() {
@@ -147,7 +147,8 @@ impl Drop for Program {
 
 /// Creates the shell script `dir/name`, and returns a `PATH` that finds it first.
 pub(crate) fn path_with_script(dir: &Path, name: &str, script: &str) -> Result<String> {
-    // If this process wrote the file, a child of another test could inherit the descriptor, and executing the file would fail.
+    // Let a shell write the file. If this process had it open for writing while another test forks, the child would
+    // inherit the descriptor, and executing the script would fail with `ETXTBSY`.
     let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod +x "$0""#;
     output_of(
         Command::new("sh")

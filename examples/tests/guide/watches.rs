@@ -23,7 +23,7 @@ fn watch_follows_writes_a_restore_and_a_frozen_server(language: Language) -> Res
         server.put("/v1/kv/config/color", "green")?;
         watch.await_output("green", 1)?;
 
-        // The restore lowers the index.
+        // Restoring the snapshot lowers the key's index. The watch must report the old value nevertheless.
         ensure!(server.put("/v1/snapshot", snapshot)?.status == 200);
         watch.await_output("blue", 2)?;
 

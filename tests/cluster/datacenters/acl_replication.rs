@@ -1,8 +1,8 @@
 //! The replication of ACLs from `dc1`, the primary, to the other datacenters.
 
-mod copies;
 mod migration;
 mod randomized;
+mod replicas;
 mod safeguards;
 mod scripted_primary;
 mod writes;
@@ -16,7 +16,7 @@ use crate::TIMEOUT;
 
 /// The secret of the primary's management token.
 const MANAGEMENT: &str = "d1000000-1111-4222-8333-444444444444";
-const NOT_COPIED: &str = "has not copied the ACLs of its primary datacenter dc1";
+const NOT_REPLICATED: &str = "has not copied the ACLs of its primary datacenter dc1";
 
 /// Returns the configuration of a datacenter that has its own ACLs.
 fn primary_hcl(management: &str) -> String {
@@ -47,7 +47,7 @@ fn start(federation: &mut Federation, datacenters: usize) -> Result<()> {
     federation.start()
 }
 
-/// Runs a test on a primary and its secondaries, once those have their first copy.
+/// Runs a test on a primary and its secondaries, once the secondaries have completed their initial replication.
 fn replicated(sizes: &[usize], test: impl FnOnce(&mut Federation) -> Result<()>) -> Result<()> {
     on_loopback(sizes, |federation| {
         start(federation, sizes.len())?;
@@ -141,7 +141,7 @@ fn await_write(agent: &Server, secret: &str, key: &str, status: u16, text: &str)
 }
 
 /// Waits until the secondary has everything that the primary had at the time of the call.
-fn await_copy(primary: &Server, secondary: &Server) -> Result<()> {
+fn await_replication(primary: &Server, secondary: &Server) -> Result<()> {
     let marker = Token::from_json(&admin(primary, "PUT /v1/acl/token", &json!({}))?)?;
     wait_until("the secondary to have a new token", TIMEOUT, || {
         expect(
@@ -153,7 +153,7 @@ fn await_copy(primary: &Server, secondary: &Server) -> Result<()> {
     })
 }
 
-/// Waits until replication has this cause of an error, or none if that is empty. Returns the status.
+/// Waits until the replication status has this `ErrorCause`, which is empty for no error. Returns the status.
 fn await_cause(agent: &Server, cause: &str, text: &str) -> Result<Value> {
     wait_until(
         &format!("replication to report {cause:?} {text:?}"),

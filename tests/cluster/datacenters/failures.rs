@@ -129,7 +129,8 @@ fn cut_is_noticed_and_forgotten_within_ten_seconds(transport: Transport) -> Resu
         let cut = Instant::now();
 
         expect(&agent.put("/v1/kv/a?dc=dc2", "2")?, 500, "the outcome is unknown").or_else(|error| {
-            // The agent may have had to ask for an index first, and then the write was never sent.
+            // The other valid result is "unreachable". Before it sends a write, the agent may have to ask for a
+            // committed index of `dc2`. If that request fails, the write is never sent.
             expect(&agent.put("/v1/kv/a?dc=dc2", "2")?, 500, UNREACHABLE).context(error)
         })?;
         for watch in watches {
@@ -149,7 +150,8 @@ fn cut_is_noticed_and_forgotten_within_ten_seconds(transport: Transport) -> Resu
             put(origin, "/v1/kv/a", "local")?;
             put(origin, "/v1/kv/a?dc=dc3", "third")?;
         }
-        // dc3 reaches both, but neither relays a request nor vouches for a server.
+        // Only the link between dc1 and dc2 is cut. dc3 still reaches dc2, but dc1 must not route through dc3, nor
+        // count the servers of dc2 as alive because dc3 does.
         put(federation.server(3, 0), "/v1/kv/b?dc=dc2", "third")?;
         await_status(origins[1], "server-1.dc2", 4)?;
         expect(&agent.get("/v1/catalog/datacenters")?, 200, "dc2")?;
@@ -175,7 +177,7 @@ fn blocking_query_outlasts_a_short_cut() -> Result<()> {
         federation.set_cut(1, 2, true)?;
         put(two, "/v1/kv/a", "during")?;
 
-        // New requests have begun to fail by the time that the link returns.
+        // Keep the link cut until new requests fail. The blocking query that was already open must survive that.
         expect(&agent.get("/v1/kv/a?dc=dc2")?, 500, UNREACHABLE)?;
         federation.set_cut(1, 2, false)?;
 
@@ -243,7 +245,8 @@ fn no_request_fails_when_the_servers_of_the_destination_are_killed_in_turn() -> 
 fn client_agent_repeats_a_remote_write_at_another_server_of_the_origin() -> Result<()> {
     federated(&[3, 1], |federation| {
         let agent = federation.start_client_agent(1, "agent", "")?;
-        // The two logs have very different indexes, so that one of the wrong log cannot pass.
+        // Move the log index of dc1 far ahead of that of dc2. A write's idempotency key includes an index of dc2, and
+        // an index of dc1 must not work by accident.
         (0..300).try_for_each(|_| put(federation.server(1, 0), "/v1/kv/local", "").map(drop))?;
         without_failed_requests(&[agent.http_addr(); 4], || {
             (0..6).try_for_each(|round| federation.server_mut(1, round % 3).crash_and_restart())
@@ -282,7 +285,7 @@ fn remote_read_waits_for_a_leader_only_once_although_its_agent_changes_servers()
         put(&agent, "/v1/kv/a?dc=dc2", "1")?;
         federation.cluster(2).await_convergence(&[0, 1, 2])?;
         (0..2).try_for_each(|number| federation.server_mut(2, number).kill())?;
-        // Each server then has a connection that is ready for the repeated read.
+        // Open a connection to dc2 from each server of dc1, so that the retried read does not spend time on connecting.
         for number in 0..3 {
             await_response(
                 federation.server(1, number),
@@ -367,7 +370,8 @@ fn holder_that_is_cut_off_stops_before_its_lock_passes_on() -> Result<()> {
 fn write_through_a_client_agent_waits_out_a_restart_of_the_destination() -> Result<()> {
     federated(&[1, 3], |federation| {
         let agent = federation.start_client_agent(1, "agent", "")?;
-        // The server that starts first reports an index from before the state with which the next leader starts.
+        // Server 0 misses some writes, and later restarts first. It then reports an index from before the next leader's
+        // start, which that leader declines. The agent must fetch a newer index and retry.
         federation.server_mut(2, 0).kill()?;
         for number in 0..20 {
             put(federation.server(2, 1), "/v1/kv/earlier", number.to_string())?;

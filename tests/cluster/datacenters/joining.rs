@@ -30,7 +30,7 @@ fn join_wan(server: &Server, address: &str) -> Result<lictor_tests::Response> {
 with_and_without_tls!(one_address_introduces_all_servers_of_all_datacenters);
 fn one_address_introduces_all_servers_of_all_datacenters(transport: Transport) -> Result<()> {
     in_namespaces(&[3, 3, 1], transport, "", |federation, agent| {
-        // Nothing in the configuration of dc2 and dc3 names the other.
+        // Only dc1's address is configured in dc2 and dc3, so they must learn about each other through dc1.
         let server = federation.server(3, 0);
         await_datacenters(server, &["dc3", "dc1", "dc2"])?;
         for (datacenter, number) in [(1, 0), (1, 1), (1, 2), (2, 0), (2, 1), (2, 2), (3, 0)] {
@@ -123,7 +123,7 @@ fn retry_join_wan_continues_after_the_server_has_reached_itself() -> Result<()> 
 #[test]
 fn busy_default_port_is_a_warning_and_federation_uses_the_server_port() -> Result<()> {
     federated(&[1], |federation| {
-        // The port is busy whether this test or another process holds it.
+        // Occupy the default WAN port. If binding fails, another process holds the port, which serves the test equally well.
         let _holder = TcpListener::bind("127.0.0.1:8302");
         let node = NodeConfig::standalone()?;
         let ports = format!(
@@ -364,10 +364,11 @@ fn recovered_datacenter_replaces_its_predecessor() -> Result<()> {
 }
 
 #[test]
-fn recovered_copy_does_not_replace_a_datacenter_that_runs() -> Result<()> {
+fn recovered_clone_does_not_replace_a_datacenter_that_runs() -> Result<()> {
     federated(&[1, 1], |federation| {
         let (one, two) = (federation.server(1, 0), federation.server(2, 0));
-        // The first greeting may have reached dc2 before its election, and the next one follows a second later.
+        // Wait until dc1 knows that dc2 has a leader. Its first probe may have reached dc2 before the election, and the
+        // next one follows a second later.
         one.await_gauge(r#"lictor_datacenter_has_leader{destination="dc2"}"#, |value| {
             value == 1
         })?;
@@ -375,13 +376,13 @@ fn recovered_copy_does_not_replace_a_datacenter_that_runs() -> Result<()> {
         let output = run_binary(&["recover", &data_dir.display().to_string()])?;
         ensure!(output.status.success(), "{output:?}");
 
-        let copy = Server::start_with(ServerOptions {
+        let clone = Server::start_with(ServerOptions {
             hcl: format!("{OPEN} datacenter = \"dc2\""),
             data_dir: Some(data_dir),
             ..ServerOptions::default()
         })?;
 
-        await_response(&copy, "/v1/kv/a?dc=dc1", 500, "is still running")?;
+        await_response(&clone, "/v1/kv/a?dc=dc1", 500, "is still running")?;
         put(one, "/v1/kv/a?dc=dc2", "1")?;
         expect(&two.get("/v1/kv/a")?, 200, "")
     })

@@ -79,7 +79,7 @@ fn dns_names_select_a_datacenter(transport: Transport) -> Result<()> {
             ] {
                 expect_dns(origin, &format!("{name}.consul"), "NXDOMAIN")?;
             }
-            // A resolver that minimizes its queries asks for these first.
+            // A resolver with QNAME minimization asks for these parent names first, and would give up after an NXDOMAIN.
             expect_dns(origin, "dc2.consul", "NOERROR")?;
             expect_dns(origin, "service.dc2.consul", "NOERROR")?;
             ensure!(!dig_at(origin.node_config().address, DNS_PORT, "-x 10.2.0.1")?.contains("node"));
@@ -132,7 +132,7 @@ fn prepared_query_fails_over_only_without_a_healthy_instance(transport: Transpor
     })
 }
 
-/// Each of the two other datacenters is the distant one once, so that no order by name or by time of joining can pass.
+/// The test runs twice, with the near and the far datacenter swapped, so that an order by name or by time of joining fails.
 #[test]
 fn list_of_datacenters_and_nearest_n_follow_the_round_trip_time() -> Result<()> {
     const ONE_WAY_DELAY: Duration = Duration::from_millis(150);
@@ -148,7 +148,7 @@ fn list_of_datacenters_and_nearest_n_follow_the_round_trip_time() -> Result<()> 
                 federation.start_client_agent(1, "agent", "")?,
             );
             let [near_name, far_name] = [near, far].map(|number| format!("dc{number}"));
-            // The first greetings compete with the start of the servers, so the estimates need some time.
+            // The first round trips are measured while the servers are still starting, so the estimates need time to settle.
             wait_until("the round-trip times to show the delay", TIMEOUT, || {
                 let page = one.get("/v1/agent/metrics?format=prometheus")?;
                 let [near, far] = [&near_name, &far_name].map(|name| {

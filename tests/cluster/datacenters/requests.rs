@@ -152,7 +152,7 @@ fn snapshot_of_another_datacenter_is_saved_and_restored() -> Result<()> {
     federated(&[1, 1], |federation| {
         let (one, two) = (federation.server(1, 0), federation.server(2, 0));
         let agent = federation.start_client_agent(1, "agent", "")?;
-        // The snapshot exceeds every flow-control window on its way.
+        // Make the snapshot larger than every HTTP/2 flow-control window between the datacenters, so that it must be streamed.
         let mut rng = lictor_tests::Rng::new(1);
         for key in 0..12 {
             put(
@@ -311,7 +311,8 @@ fn forwarding_needs_no_leader_in_the_origin() -> Result<()> {
                 json!({"Node": "n", "Address": "a", "Datacenter": "dc2"}).to_string(),
             )?;
             let index = origin.get("/v1/kv/a?consistent&dc=dc2")?.index()?;
-            // The query outlasts the time after which a local one would fail.
+            // dc1 has no leader, so a local blocking query would fail after 7 s. A query for dc2 must last for its
+            // whole wait of 9 s.
             expect(
                 &origin.get(&format!("/v1/kv/a?raw&dc=dc2&index={index}&wait=9s"))?,
                 200,
@@ -358,7 +359,7 @@ fn clients_that_stop_reading_delay_no_other_request() -> Result<()> {
         let mut stalled = Vec::new();
         for _ in 0..200 {
             let mut stream = one.client().connect()?;
-            // Together, these responses exceed the buffers of the connection.
+            // Request more data than the connection can buffer, and never read it, so that the responses stall.
             stream.write_all(&b"GET /v1/kv/large?dc=dc2 HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(20))?;
             stalled.push(stream);
         }

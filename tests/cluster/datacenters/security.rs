@@ -116,7 +116,8 @@ fn both_sides_verify_the_name_of_the_others_datacenter() -> Result<()> {
     on_loopback(&[], |_| {
         let ca = TestCa::new()?;
         let one = start_server(&ca.issue(0)?)?;
-        // These servers do not check names themselves, so they start with a certificate for another name.
+        // Each impostor claims to be dc2 with a certificate for another name. It must not verify names itself, or it
+        // would refuse to start.
         let lax = |hcl: String| hcl.replace("verify_server_hostname = true", "");
         let certificates = [
             ca.issue_in("dc3", "server", 0)?,
@@ -145,7 +146,7 @@ fn both_sides_verify_the_name_of_the_others_datacenter() -> Result<()> {
         expect(&join(&one, &stranger)?, 500, "Failed to join")?;
         await_datacenters(&one, &["dc1"])?;
 
-        // Nor does the certificate of another datacenter's server make a client agent of this one.
+        // A server certificate of dc2 must not let its holder join dc1 as a client agent either.
         let mut node_config = lictor_tests::NodeConfig::standalone()?;
         (node_config.name, node_config.retry_join) = (
             "agent".to_owned(),
@@ -239,7 +240,7 @@ fn keyring_reports_different_keys_and_works_once_they_are_the_same() -> Result<(
 
         let cli = Cli::lictor(two)?;
         for operation in ["-install", "-use"] {
-            // Each step takes effect in `dc2`, whatever `dc1` responds.
+            // dc1 may refuse the request while the keys differ, but each step must still take effect in dc2.
             cli.run(&["keyring", operation, KEYS[0]])?;
         }
 
@@ -322,7 +323,7 @@ fn local_tokens_and_recovery_tokens_never_leave_the_origin() -> Result<()> {
         let rules = r#"key_prefix "" { policy = "read" } service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }"#;
         create_token(federation, 1, &local, rules, true)?;
         create_token(federation, 1, &global, rules, false)?;
-        // Each of these secrets would be accepted if it arrived.
+        // Create the same secrets in dc2. If dc1 leaked one of them, dc2 would accept it, and the test would notice.
         for secret in [&local, &of_server, &of_agent, &global] {
             create_token(federation, 2, secret, rules, false)?;
         }
@@ -358,7 +359,6 @@ fn local_tokens_and_recovery_tokens_never_leave_the_origin() -> Result<()> {
     })
 }
 
-/// Checks which tokens the failover of a prepared query sends. `dc2` would accept both.
 #[test]
 fn local_token_stays_in_the_origin_also_at_a_follower_that_has_not_applied_it() -> Result<()> {
     on_loopback(&[3, 1], |federation| {
@@ -379,7 +379,7 @@ fn local_token_stays_in_the_origin_also_at_a_follower_that_has_not_applied_it() 
                 .server(follower)
                 .get(&format!("/v1/kv/a?dc=dc2&token={local}"))?;
 
-            // The destination would not find a secret that has reached it.
+            // dc2 must see an anonymous request. If the secret had reached it, the error would be "ACL not found".
             expect(&response, 403, "anonymous")?;
         }
         let follower = cluster.server(cluster.others(leader)[0]);
@@ -391,6 +391,7 @@ fn local_token_stays_in_the_origin_also_at_a_follower_that_has_not_applied_it() 
     })
 }
 
+/// Checks which tokens the failover of a prepared query sends to `dc2`, which would accept both `local` and `global`.
 fn check_failover_tokens(federation: &Federation, agent: &Server, local: &str, global: &str) -> Result<()> {
     let one = federation.server(1, 0);
     let web = json!({"Node": "n", "Address": "10.2.0.1", "Service": {"Service": "web"}});
@@ -517,7 +518,8 @@ fn foreign_server_reaches_no_agent_route_no_third_datacenter_and_no_other_name()
         ensure!(forward("PUT", "/v1/session/create", &forged, r#"{"TTL": "1m"}"#)?.0 == 200);
         await_response(one, "/v1/session/list", 200, "\"server-0.dc7\"")?;
 
-        // Only a greeting enters a datacenter in the table.
+        // Forwarding a request must not have added dc7 to the list of datacenters. Only the discovery RPC (the
+        // greeting) does that.
         await_datacenters(one, &["dc1", "dc2"])?;
         let twin = foreign_peer("dc2")?.forward_from_datacenter(one, "GET", "/v1/kv/a", &[], "");
         ensure!(twin.is_err_and(|error| {

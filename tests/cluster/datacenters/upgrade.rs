@@ -52,7 +52,7 @@ fn expect_working_apart(federation: &Federation, value: &str) -> Result<()> {
     Ok(())
 }
 
-/// `dc1` has the address of `dc2` in `retry_join_wan`, and `dc3` has an address of `dc1`. So both directions must be retried.
+/// The join must be retried in both directions: `dc1` has the address of `dc2` in `retry_join_wan`, and `dc3` has one of `dc1`.
 #[test]
 #[ignore = "needs the upgrade baseline; run `make upgrade-baseline`"]
 fn cluster_refuses_to_federate_until_its_version_rises_and_then_joins_by_itself() -> Result<()> {
@@ -82,7 +82,7 @@ fn cluster_refuses_to_federate_until_its_version_rises_and_then_joins_by_itself(
             expect_refused_join(new, &other, NOT_UPGRADED)?;
             expect_refused_join(old, &other, "WAN federation is not supported")?;
             expect_refused_join(two, &federation.wan_address(1, number), NOT_UPGRADED)?;
-            // The baseline does not listen on the WAN port.
+            // The old release does not listen on the WAN port, so try to join through its server port.
             let server_port = format!("{}:{}", old.node_config().address, old.node_config().server_port);
             expect_refused_join(two, &server_port, "upgrade all servers of its datacenter")?;
             for retrying in [new, federation.server(3, 0)] {
@@ -137,7 +137,8 @@ fn old_client_agent_never_serves_local_data_for_another_datacenter() -> Result<(
             "catalog/nodes?consistent",
             "health/service/web?cached",
         ] {
-            // The second round would get a response that was cached for the other datacenter.
+            // Alternate between the datacenters twice. If the agent's cache ignored `?dc`, it would return the other
+            // datacenter's response.
             for (parameter, own, foreign) in
                 [("", "of-dc1", "of-dc2"), ("&dc=dc2", "of-dc2", "of-dc1")].repeat(2)
             {
@@ -150,7 +151,7 @@ fn old_client_agent_never_serves_local_data_for_another_datacenter() -> Result<(
                 );
             }
         }
-        // The baseline knows no DNS names of other datacenters.
+        // An agent of the old release does not resolve DNS names of other datacenters.
         let dig = |name| dig_at(Ipv4Addr::LOCALHOST, dns_port, name);
         ensure!(dig("web.service.consul")? == "0 10.1.0.1");
         ensure!(dig("web.service.dc2.consul")? == "NXDOMAIN");

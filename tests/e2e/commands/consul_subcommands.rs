@@ -242,7 +242,7 @@ fn wan_flag_joins_lists_and_removes_another_datacenter() -> Result<()> {
     let (cli, member) = (lictor_tests::Cli::lictor(&near)?, format!("{}.dc2", far.node()));
     let timeout = std::time::Duration::from_secs(60);
 
-    // A server refuses to federate until its cluster version has risen.
+    // Retry the join. A new server refuses to federate until its cluster version has reached 2.
     let join = ["join", "-wan", &lictor_tests::wan_address(far.node_config())];
     lictor_tests::wait_until("the join", timeout, || cli.output(&join).map(Some))?;
     assert_eq!(cli.output(&["catalog", "datacenters"])?, "dc1\ndc2\n");

@@ -401,7 +401,7 @@ fn command_does_not_start_if_its_lock_was_lost_while_the_response_was_delayed() 
             .is_true()
     );
 
-    // The delay is the input of this test.
+    // This sleep is the fault under test: the proxy holds back the response that granted the lock for 5 s.
     std::thread::sleep(std::time::Duration::from_secs(5));
     drop(closed);
 

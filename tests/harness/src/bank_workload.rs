@@ -45,10 +45,6 @@ struct Account {
 impl Bank {
     /// Creates the accounts through the first server, then starts one transfer client and one checking client
     /// per server.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if `servers` is empty or the accounts cannot be created.
     pub fn start(servers: &[SocketAddr]) -> Result<Self> {
         let first = *servers
             .first()
@@ -85,10 +81,6 @@ impl Bank {
     }
 
     /// Waits until `transfers` more transfers are acknowledged, or until a client exits.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error on timeout.
     pub fn await_more(&self, transfers: u64) -> Result<()> {
         let target = self.transfers.load(Ordering::Relaxed) + transfers;
         wait_until("more transfers to be acknowledged", PROGRESS_TIMEOUT, || {

@@ -20,10 +20,6 @@ pub struct Cli {
 
 impl Cli {
     /// Returns the CLI of the binary under test.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the binary does not exist.
     pub fn lictor(server: &Server) -> Result<Self> {
         Ok(Self {
             path: binary()?,
@@ -32,10 +28,6 @@ impl Cli {
     }
 
     /// Returns Consul's CLI, if a Consul binary is available.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if that binary cannot be run.
     pub fn consul(server: &Server) -> Result<Option<Self>> {
         let address = server.http_addr().to_string();
         Ok(consul_binary()?.map(|path| Self { path, address }))
@@ -52,19 +44,11 @@ impl Cli {
     }
 
     /// Runs a command without input, and returns its output.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the process cannot be spawned.
     pub fn run(&self, args: &[&str]) -> Result<Output> {
         Ok(self.command(args).stdin(Stdio::null()).output()?)
     }
 
     /// Runs a command with `input` on stdin, and returns its output.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the process cannot be spawned, or closes its input early.
     pub fn run_with_stdin(&self, args: &[&str], input: &str) -> Result<Output> {
         let mut child = self
             .command(args)
@@ -108,10 +92,6 @@ impl Cli {
     }
 
     /// Starts a command in the background.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the process cannot be spawned.
     pub fn start(&self, args: &[&str]) -> Result<RunningCommand> {
         let child = self
             .command(args)
@@ -129,30 +109,18 @@ pub struct RunningCommand(Option<Child>);
 
 impl RunningCommand {
     /// Sends a signal to the command.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the signal cannot be sent.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let child = self.0.as_ref().context("the command has already been reaped")?;
         Ok(kill_process(Pid::from_child(child), signal)?)
     }
 
     /// Returns whether the command has written to standard output.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the pipe cannot be queried.
     pub fn has_printed(&self) -> Result<bool> {
         let stdout = self.0.as_ref().and_then(|child| child.stdout.as_ref());
         Ok(rustix::io::ioctl_fionread(stdout.context("the command has already been reaped")?)? > 0)
     }
 
     /// Waits for the command to exit. Returns its exit code, stdout and stderr.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the output is not UTF-8.
     pub fn wait(mut self) -> Result<(Option<i32>, String, String)> {
         let output = self
             .0
@@ -184,10 +152,6 @@ impl Drop for RunningCommand {
 }
 
 /// Formats a time for `snapshot restore -at`.
-///
-/// # Errors
-///
-/// Returns an error if RFC 3339 cannot express the time.
 pub fn format_time(time: std::time::SystemTime) -> Result<String> {
     Ok(time::OffsetDateTime::from(time).format(&time::format_description::well_known::Rfc3339)?)
 }

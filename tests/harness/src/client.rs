@@ -38,10 +38,6 @@ impl Response {
     }
 
     /// Parses the body as JSON.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the body is not valid JSON.
     pub fn json(&self) -> Result<Value> {
         serde_json::from_slice(&self.body)
             .with_context(|| format!("response body is not JSON: {} {:?}", self.status, self.text()))
@@ -60,10 +56,6 @@ impl Response {
     }
 
     /// Returns the `X-Consul-Index` header.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the header is missing or not a number.
     pub fn index(&self) -> Result<u64> {
         let text = self
             .header("X-Consul-Index")
@@ -77,10 +69,6 @@ impl Response {
     }
 
     /// Returns the value of `series`, with its labels, on a page in the Prometheus format.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the series is missing, or its value is not a `T`.
     pub fn metric<T: std::str::FromStr>(&self, series: &str) -> Result<T> {
         let page = self.text();
         let value = page
@@ -99,10 +87,6 @@ impl Response {
     }
 
     /// Returns the decoded value of the KV entry in the body.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the body is not a single entry with a base64 value.
     pub fn value(&self) -> Result<Vec<u8>> {
         let entry = self.entry()?;
         let text = entry["Value"]
@@ -163,19 +147,11 @@ impl Client {
     }
 
     /// Sends a PUT request.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::get`].
     pub fn put(&mut self, target: &str, body: impl AsRef<[u8]>) -> Result<Response> {
         self.request("PUT", target, &[], body.as_ref())
     }
 
     /// Writes pairs of a key and its value in transactions of up to 128 keys. Each key's flags are its position.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a transaction fails.
     pub fn put_all<V: AsRef<[u8]>>(&mut self, entries: impl IntoIterator<Item = (String, V)>) -> Result<()> {
         let mut entries = entries.into_iter().enumerate().peekable();
         let (mut ops, mut len_bytes) = (Vec::new(), 0);
@@ -193,19 +169,11 @@ impl Client {
     }
 
     /// Sends a DELETE request.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::get`].
     pub fn delete(&mut self, target: &str) -> Result<Response> {
         self.request("DELETE", target, &[], b"")
     }
 
     /// Sends a request with any method, adding the `Host` and `Content-Length` headers.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::get`].
     pub fn request(
         &mut self,
         method: &str,
@@ -227,10 +195,6 @@ impl Client {
     }
 
     /// Sends `bytes` unchanged and reads one response.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::get`].
     pub fn send_raw(&mut self, bytes: &[u8]) -> Result<Response> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
@@ -244,10 +208,6 @@ impl Client {
     }
 
     /// Opens a new TCP connection, for tests that write raw bytes.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the connection fails.
     pub fn connect(&self) -> Result<TcpStream> {
         let stream = TcpStream::connect_timeout(&self.addr, Duration::from_secs(5))?;
         stream.set_nodelay(true)?;
@@ -258,10 +218,6 @@ impl Client {
 }
 
 /// Writes a request to a stream and reads one response.
-///
-/// # Errors
-///
-/// Returns an error if the stream fails or closes early, or if the response is not HTTP.
 pub fn exchange(stream: &mut (impl Read + Write), request: &[u8]) -> Result<Response> {
     // The server may respond and close before reading the whole request, so read the response even if the
     // write fails.

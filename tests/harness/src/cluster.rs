@@ -31,10 +31,6 @@ pub struct Cluster {
 impl Cluster {
     /// Allocates loopback ports for `count` servers with `bootstrap_expect` set to `expect`. Starts no
     /// process.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if no port is free.
     pub fn new(count: usize, expect: usize) -> Result<Self> {
         let node_configs = (0..count)
             .map(|number| node_config(number, Ipv4Addr::LOCALHOST, expect))
@@ -77,10 +73,6 @@ impl Cluster {
     }
 
     /// Launches the servers that have not been launched yet, and waits until all are ready.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a server exits or does not become ready.
     pub fn start(&mut self) -> Result<()> {
         for number in 0..self.node_configs.len() {
             if self.servers[number].is_none() {
@@ -91,19 +83,11 @@ impl Cluster {
     }
 
     /// Launches a server for the first time, without waiting for it.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the process cannot be spawned.
     pub fn launch(&mut self, number: usize) -> Result<()> {
         self.launch_with(number, |_| {})
     }
 
     /// Like [`Self::launch`], but lets `customize` change the server's options first.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::launch`].
     pub fn launch_with(&mut self, number: usize, customize: impl FnOnce(&mut ServerOptions)) -> Result<()> {
         let mut options = ServerOptions {
             node_config: Some(self.node_configs[number].clone()),
@@ -127,10 +111,6 @@ impl Cluster {
 
     /// Starts a client agent that joins this cluster, and waits until it is ready. The caller owns the agent;
     /// the cluster does not track it.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the agent exits or does not become ready.
     pub fn start_client_agent(&self, name: &str) -> Result<Server> {
         let mut agent = self.launch_client_agent(name, "")?;
         agent.await_ready()?;
@@ -138,10 +118,6 @@ impl Cluster {
     }
 
     /// Launches a client agent with extra HCL configuration, without waiting for it.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the process cannot be spawned.
     pub fn launch_client_agent(&self, name: &str, hcl: &str) -> Result<Server> {
         let mut node_config = node_config(0, Ipv4Addr::LOCALHOST, 0)?;
         name.clone_into(&mut node_config.name);
@@ -157,10 +133,6 @@ impl Cluster {
 
     /// Allocates ports for one more server that will join the others, and returns its number. Does not launch
     /// it.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if no port is free.
     pub fn add_server(&mut self) -> Result<usize> {
         let mut node_config = node_config(
             self.node_configs.len(),
@@ -179,10 +151,6 @@ impl Cluster {
     }
 
     /// Waits until all launched servers are ready.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a server exits or does not become ready.
     pub fn await_ready(&mut self) -> Result<()> {
         for server in self.servers.iter_mut().flatten() {
             server.await_ready()?;
@@ -244,10 +212,6 @@ impl Cluster {
     }
 
     /// Waits until the servers in `among` agree on a leader that is one of them, and returns its number.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error on timeout.
     pub fn await_leader(&self, among: &[usize]) -> Result<usize> {
         wait_until("the servers to agree on a leader", CONVERGENCE_TIMEOUT, || {
             let mut found = None;
@@ -269,10 +233,6 @@ impl Cluster {
 
     /// Waits until stale reads on all servers in `among` return the same keys and sessions. Returns the keys
     /// with their values.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the servers still differ at the timeout.
     pub fn await_convergence(&self, among: &[usize]) -> Result<BTreeMap<String, String>> {
         let dump = wait_until("the servers to converge", CONVERGENCE_TIMEOUT, || {
             let mut first: Option<(usize, Value)> = None;
@@ -310,10 +270,6 @@ impl Cluster {
 
     /// Runs a test on this cluster. On failure, keeps each server's log and data directory and prints their
     /// paths.
-    ///
-    /// # Errors
-    ///
-    /// Returns the test's error.
     pub fn run_test(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let result = test(&mut self);
         if let Err(error) = &result {
@@ -331,10 +287,6 @@ impl Cluster {
 }
 
 /// Creates a node configuration with free ports.
-///
-/// # Errors
-///
-/// Returns an error if no port is free.
 pub fn node_config(number: usize, address: Ipv4Addr, expect: usize) -> Result<NodeConfig> {
     Ok(NodeConfig {
         name: format!("server-{number}"),
@@ -412,10 +364,6 @@ fn describe_difference(expected: &Value, found: &Value) -> String {
 }
 
 /// Deletes the data directory of a stopped server, so that it restarts as a new server.
-///
-/// # Errors
-///
-/// Returns an error if the directory cannot be removed.
 pub fn wipe_data_dir(server: &Server) -> Result<()> {
     fs::remove_dir_all(server.data_dir()).context("failed to delete the server's data directory")
 }

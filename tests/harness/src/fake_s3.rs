@@ -57,10 +57,6 @@ impl FakeS3 {
     pub const REGION: &str = "eu-north-9";
 
     /// Starts an empty store, which serves requests until the process exits.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if no port is free.
     pub fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let address = listener.local_addr()?;

@@ -37,19 +37,11 @@ struct Datacenter {
 
 impl Federation {
     /// Allocates loopback ports for datacenters with these numbers of servers. Starts no process.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if no port is free.
     pub fn on_loopback(sizes: &[usize]) -> Result<Self> {
         Self::new(sizes, None)
     }
 
     /// Like [`Self::on_loopback`], but in network namespaces. Returns `None` if those are not permitted.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if an `ip` command fails.
     pub fn in_namespaces(sizes: &[usize]) -> Result<Option<Self>> {
         let Some(network) = Network::new(u8::try_from(sizes.iter().sum::<usize>() + sizes.len())?)? else {
             return Ok(None);
@@ -127,10 +119,6 @@ impl Federation {
 
     /// Starts all servers, and waits until each reaches all other datacenters. Every datacenter but the first has one server of
     /// the first in `retry_join_wan`.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a server exits, or on timeout.
     pub fn start(&mut self) -> Result<()> {
         let join = format!("retry_join_wan = [\"{}\"]", self.wan_address(1, 0));
         for datacenter in 1..=self.datacenters.len() {
@@ -143,10 +131,6 @@ impl Federation {
     }
 
     /// Launches the servers of one datacenter with further HCL configuration, without waiting for them.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a process cannot be spawned.
     pub fn launch(&mut self, datacenter: usize, server_hcl: &str) -> Result<()> {
         let Datacenter {
             cluster,
@@ -164,10 +148,6 @@ impl Federation {
     }
 
     /// Waits until every server lists all other datacenters, and gets their leaders' addresses from them.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error on timeout.
     pub fn await_federated(&self) -> Result<()> {
         let servers = || {
             self.datacenters.iter().flat_map(|dc| {
@@ -195,10 +175,6 @@ impl Federation {
     }
 
     /// Starts a client agent in a datacenter, and waits until it is ready. The caller owns the agent.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the agent exits or does not become ready.
     pub fn start_client_agent(&self, datacenter: usize, name: &str, hcl: &str) -> Result<Server> {
         let datacenter = &self.datacenters[datacenter - 1];
         Server::start_with(ServerOptions {
@@ -251,10 +227,6 @@ impl Federation {
     }
 
     /// Drops all packets between one server and all other datacenters, or passes them again if `is_cut` is false.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`Self::set_cut`].
     pub fn set_server_cut(&self, datacenter: usize, number: usize, is_cut: bool) -> Result<()> {
         let others = (self.datacenters.iter().enumerate()).filter(|(at, _)| *at != datacenter - 1);
         let own = vec![self.datacenters[datacenter - 1].servers[number].address];
@@ -273,10 +245,6 @@ impl Federation {
     }
 
     /// Runs a test on these datacenters. On failure, prints the end of each server's log.
-    ///
-    /// # Errors
-    ///
-    /// Returns the test's error.
     pub fn run_test(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let result = test(&mut self);
         if let Err(error) = &result {

@@ -51,10 +51,6 @@ fn ip_output(arguments: &str) -> Result<String> {
 
 impl Network {
     /// Creates the network. Returns `None` if network namespaces are not permitted.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if an `ip` command fails.
     pub fn new(servers: u8) -> Result<Option<Self>> {
         static COUNT: AtomicU8 = AtomicU8::new(0);
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -126,10 +122,6 @@ impl Network {
     }
 
     /// Adds or deletes (`verb` is `add` or `del`) a rule that drops packets from one server to another.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the `ip` command fails.
     pub fn drop_rule(&self, verb: &str, from: usize, to: usize) -> Result<()> {
         let to = self.server(u8::try_from(to)?);
         ip(&format!(
@@ -139,20 +131,12 @@ impl Network {
     }
 
     /// Returns the address of a server's namespace.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the number is too large.
     pub fn host_address(&self, host: usize) -> Result<Ipv4Addr> {
         Ok(self.server(u8::try_from(host)?))
     }
 
     /// Returns a command with the program, arguments and environment of `command` that runs in a server's namespace. It also
     /// gets a mount namespace of its own.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the number is too large.
     pub fn on_host(&self, host: usize, command: &Command) -> Result<Command> {
         let mut wrapped = Command::new("ip");
         wrapped.args(["netns", "exec", &self.namespace(u8::try_from(host)?)]);
@@ -166,10 +150,6 @@ impl Network {
     }
 
     /// Returns the established connections between a server's namespace and other namespaces, including the test's.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the `ss` command fails.
     pub fn flows(&self, host: usize) -> Result<Vec<Flow>> {
         let namespace = self.namespace(u8::try_from(host)?);
         let sockets = ip_output(&format!("netns exec {namespace} ss -4HOtni state established"))?;
@@ -192,10 +172,6 @@ impl Network {
 
     /// Adds or deletes (`verb` is `add` or `del`) rules that drop all packets of these connections, as a firewall does after
     /// it has forgotten them. New connections are not affected.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the `ip` command fails.
     pub fn flow_rules(&self, verb: &str, flows: &[Flow]) -> Result<()> {
         let directions = flows
             .iter()
@@ -208,7 +184,7 @@ impl Network {
                 to.ip()
             )
         };
-        // Both ends of a connection may be listed.
+        // The set removes duplicate rules, which arise if `flows` lists both ends of a connection.
         self.run_on_router(directions.map(rule).collect::<BTreeSet<_>>())
     }
 
@@ -220,10 +196,6 @@ impl Network {
     }
 
     /// Limits the traffic to a server to `kbits` kilobits per second.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the `tc` command fails.
     pub fn limit_rate(&self, to: usize, kbits: u32) -> Result<()> {
         ip(&format!(
             "netns exec {} tc qdisc replace dev s{to} root tbf rate {kbits}kbit burst 128kb latency 20ms",
@@ -232,10 +204,6 @@ impl Network {
     }
 
     /// Returns a cluster with one node in each namespace and `bootstrap_expect` set to `expect`.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if no port is free.
     pub fn cluster(&self, expect: usize) -> Result<Cluster> {
         let node_configs =
             (0..usize::from(self.servers)).map(|number| self.node_config(number, number, expect));

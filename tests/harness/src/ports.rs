@@ -24,10 +24,6 @@ thread_local! {
 }
 
 /// Returns an unused port, and reserves it until the calling thread ends. A killed server can therefore restart on its ports.
-///
-/// # Errors
-///
-/// Returns an error if no port is free.
 pub fn free_port() -> Result<u16> {
     let start = usize::try_from(RandomState::new().hash_one(()) % u64::from(PORTS.end - PORTS.start))?;
     for port in PORTS.cycle().skip(start).take(PORTS.len()) {

@@ -33,10 +33,6 @@ fn suite_token(options: &ServerOptions) -> Option<&'static str> {
 }
 
 /// Returns the path of the binary under test.
-///
-/// # Errors
-///
-/// Returns an error if the binary does not exist.
 pub fn binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("LICTOR_BIN") {
         return fs::canonicalize(&path)
@@ -59,10 +55,6 @@ pub fn binary() -> Result<PathBuf> {
 
 /// Returns whether the binary under test is Consul. Running the tests against Consul verifies that they
 /// expect Consul's behaviour.
-///
-/// # Errors
-///
-/// Returns an error if the binary cannot be run.
 pub fn is_consul() -> Result<bool> {
     if std::env::var_os("LICTOR_BIN").is_none() {
         return Ok(false);
@@ -77,10 +69,6 @@ fn is_consul_version(output: &[u8]) -> bool {
 }
 
 /// Returns the path of a real Consul binary, if available: `$CONSUL_BIN`, or else `consul` on `$PATH`.
-///
-/// # Errors
-///
-/// Returns an error if the binary cannot be run.
 pub fn consul_binary() -> Result<Option<PathBuf>> {
     let from_env = std::env::var_os("CONSUL_BIN").map(PathBuf::from);
     let path = from_env.or_else(|| {
@@ -98,10 +86,6 @@ pub fn consul_binary() -> Result<Option<PathBuf>> {
 }
 
 /// Runs the binary under test to completion and returns its output.
-///
-/// # Errors
-///
-/// Returns an error if the process cannot be spawned.
 pub fn run_binary(args: &[&str]) -> Result<Output> {
     Ok(Command::new(binary()?).args(args).stdin(Stdio::null()).output()?)
 }
@@ -131,10 +115,6 @@ pub struct NodeConfig {
 
 impl NodeConfig {
     /// Returns the configuration of a standalone server on loopback.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if no port is free.
     pub fn standalone() -> Result<Self> {
         Ok(Self {
             name: NODE_NAME.to_owned(),
@@ -201,19 +181,11 @@ pub struct Server {
 
 impl Server {
     /// Starts a standalone server with default options and waits until it is ready.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the server exits or does not become ready.
     pub fn start() -> Result<Self> {
         Self::start_with(ServerOptions::default())
     }
 
     /// Starts a server with the given options and waits until it is ready.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::start`].
     pub fn start_with(options: ServerOptions) -> Result<Self> {
         let mut server = Self::launch(options)?;
         server.await_ready()?;
@@ -221,10 +193,6 @@ impl Server {
     }
 
     /// Spawns a server without waiting for it to become ready.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the process cannot be spawned.
     pub fn launch(options: ServerOptions) -> Result<Self> {
         let temp = tempfile::Builder::new().prefix("lictor-test-").tempdir()?;
         let data_dir = options
@@ -248,10 +216,6 @@ impl Server {
     }
 
     /// Waits until there is a leader and this node has its `serfHealth` check, which sessions require.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the process exits first, or on timeout.
     pub fn await_ready(&mut self) -> Result<()> {
         let mut client = self.client().with_timeout(Duration::from_secs(5));
         let leader = wait_until("the server to become ready", START_TIMEOUT, || {
@@ -308,46 +272,26 @@ impl Server {
     }
 
     /// Sends a GET request on a new connection.
-    ///
-    /// # Errors
-    ///
-    /// See [`Client::get`].
     pub fn get(&self, target: &str) -> Result<Response> {
         self.client().get(target)
     }
 
     /// Sends a PUT request on a new connection.
-    ///
-    /// # Errors
-    ///
-    /// See [`Client::get`].
     pub fn put(&self, target: &str, body: impl AsRef<[u8]>) -> Result<Response> {
         self.client().put(target, body)
     }
 
     /// Writes many keys. See [`Client::put_all`].
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a transaction fails.
     pub fn put_all<V: AsRef<[u8]>>(&self, entries: impl IntoIterator<Item = (String, V)>) -> Result<()> {
         self.client().put_all(entries)
     }
 
     /// Sends a DELETE request on a new connection.
-    ///
-    /// # Errors
-    ///
-    /// See [`Client::get`].
     pub fn delete(&self, target: &str) -> Result<Response> {
         self.client().delete(target)
     }
 
     /// Creates a session from a JSON body and returns its ID.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the request fails or is rejected.
     pub fn create_session(&self, body: &str) -> Result<String> {
         let response = self.put("/v1/session/create", body)?;
         ensure!(response.status == 200, "{} {}", response.status, response.text());
@@ -358,10 +302,6 @@ impl Server {
     }
 
     /// Sends a GET request on a new connection, and returns the connection without reading the response.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if connecting or writing fails.
     pub fn send_get(&self, target: &str) -> Result<TcpStream> {
         let mut stream = self.client().connect()?;
         let token = self.client().token_header();
@@ -377,10 +317,6 @@ impl Server {
 
     /// Waits until at least `count` requests wait at this server for a change or a lock. Consul has no such gauge, so
     /// this returns at once if it is the binary under test.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error on timeout.
     pub fn await_waiting_requests(&self, count: usize) -> Result<()> {
         if is_consul()? {
             return Ok(());
@@ -402,10 +338,6 @@ impl Server {
     }
 
     /// Returns the value of a gauge or counter. `series` is its Prometheus name, with any labels.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the request fails, or the series is missing or not an integer.
     pub fn metric(&self, series: &str) -> Result<usize> {
         let target = format!("/v1/agent/metrics?format=prometheus&token={}", self.options.token);
         self.get(&target)?.metric(series)
@@ -413,10 +345,6 @@ impl Server {
 
     /// Returns the number of file descriptors that the process has open, except those of SST files. Every
     /// checkpoint opens more of those, until a compaction merges them.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if `/proc` cannot be read.
     pub fn open_fds(&self) -> Result<usize> {
         let descriptors = fs::read_dir(format!("/proc/{}/fd", self.pid()))?;
         let files = descriptors.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
@@ -426,19 +354,11 @@ impl Server {
     }
 
     /// Sends a signal to the process.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the process no longer exists.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         Ok(kill_process(Pid::from_child(&self.child), signal)?)
     }
 
     /// Sends `SIGSTOP` and waits until every thread has stopped. Send `Signal::CONT` to resume.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the signal cannot be sent, or on timeout.
     pub fn pause(&self) -> Result<()> {
         self.signal(Signal::STOP)?;
         wait_until("all threads to stop after SIGSTOP", STOP_TIMEOUT, || {
@@ -455,10 +375,6 @@ impl Server {
     }
 
     /// Kills the process with `SIGKILL` and reaps it.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the process cannot be killed or reaped.
     pub fn kill(&mut self) -> Result<()> {
         self.child.kill()?;
         self.child.wait()?;
@@ -466,10 +382,6 @@ impl Server {
     }
 
     /// Waits for the process to exit.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error on timeout.
     pub fn await_exit(&mut self) -> Result<ExitStatus> {
         wait_until("the server to exit", STOP_TIMEOUT, || {
             Ok(self.child.try_wait()?)
@@ -478,10 +390,6 @@ impl Server {
     }
 
     /// Restarts a stopped server with the same arguments and data directory, without waiting for it.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the process cannot be spawned.
     pub fn relaunch(&mut self) -> Result<()> {
         self.child = spawn(&self.args, &self.node_config, &self.options, self.temp.path())?;
         Ok(())
@@ -489,10 +397,6 @@ impl Server {
 
     /// Restarts a stopped server with another executable, without waiting for it. `None` selects the binary
     /// under test.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::relaunch`].
     pub fn relaunch_as(&mut self, program: Option<PathBuf>) -> Result<()> {
         self.options.program = program;
         self.relaunch()
@@ -500,10 +404,6 @@ impl Server {
 
     /// Restarts a stopped server with another node configuration and the same data directory, without waiting
     /// for it.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::relaunch`].
     pub fn relaunch_with_config(&mut self, node_config: NodeConfig) -> Result<()> {
         self.args = arguments(&node_config, &self.options, &self.data_dir)?;
         self.node_config = node_config;
@@ -511,10 +411,6 @@ impl Server {
     }
 
     /// Restarts a stopped server with HCL configuration that overrides its earlier one, without waiting for it.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::relaunch`].
     pub fn relaunch_with_hcl(&mut self, hcl: &str) -> Result<()> {
         self.options.args.extend(["-hcl".to_owned(), hcl.to_owned()]);
         self.relaunch_with_config(self.node_config.clone())
@@ -527,10 +423,6 @@ impl Server {
     }
 
     /// Kills the server, restarts it and waits until it is ready.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::start`].
     pub fn crash_and_restart(&mut self) -> Result<()> {
         self.kill()?;
         self.relaunch()?;
@@ -538,37 +430,21 @@ impl Server {
     }
 
     /// Returns the exit status, if the process has exited.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the process status cannot be read.
     pub fn exit_status(&mut self) -> Result<Option<ExitStatus>> {
         Ok(self.child.try_wait()?)
     }
 
     /// Returns whether the process has exited.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the process status cannot be read.
     pub fn has_exited(&mut self) -> Result<bool> {
         Ok(self.exit_status()?.is_some())
     }
 
     /// Returns the resident set size of the process, in KiB.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if `/proc` cannot be read.
     pub fn resident_kib(&self) -> Result<u64> {
         self.memory_kib("VmRSS:")
     }
 
     /// Returns the anonymous part of the resident set, in KiB. It excludes file-backed pages.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if `/proc` cannot be read.
     pub fn anonymous_kib(&self) -> Result<u64> {
         self.memory_kib("RssAnon:")
     }

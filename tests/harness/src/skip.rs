@@ -27,10 +27,6 @@ pub fn skip(reason: &str) -> Result<()> {
 
 /// Ends a test that has passed with Lictor, and that would be repeated with Consul if there were one. Only a runner that
 /// counts skips reports the missing repetition.
-///
-/// # Errors
-///
-/// Returns an error if standard error cannot be written.
 pub fn skip_repetition_with_consul() -> Result<()> {
     if runner_counts_skips() {
         skip("passed with Lictor; the comparison needs Consul in CONSUL_BIN or on PATH")?;

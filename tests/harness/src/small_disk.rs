@@ -14,10 +14,6 @@ pub struct SmallDisk {
 
 impl SmallDisk {
     /// Mounts a file system of `bytes` bytes. Returns `None` if mounting is not permitted.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the mount point cannot be created.
     pub fn mount(bytes: usize) -> Result<Option<Self>> {
         let dir = tempfile::tempdir()?;
         let options = std::ffi::CString::new(format!("size={bytes}"))?;

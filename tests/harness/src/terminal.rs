@@ -38,10 +38,6 @@ pub struct Terminal {
 
 impl Terminal {
     /// Starts `command` in a new terminal of type `xterm`. Its three standard streams are replaced.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the terminal cannot be opened or the process cannot be spawned.
     pub fn spawn(mut command: Command) -> Result<Self> {
         let (pty, pts) = pty_process::blocking::open()?;
         pty.resize(Size::new(ROWS, COLUMNS))?;
@@ -69,10 +65,6 @@ impl Terminal {
     }
 
     /// Types `keys`. `"\n"` is Enter, `"\x03"` is Ctrl-C and `"\x04"` is Ctrl-D.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the terminal is closed.
     pub fn type_keys(&self, keys: &str) -> Result<()> {
         Ok((&*self.pty).write_all(keys.as_bytes())?)
     }

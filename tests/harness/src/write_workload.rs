@@ -69,10 +69,6 @@ impl Load {
     }
 
     /// Waits until `writes` more writes are acknowledged, or until a worker exits.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error on timeout.
     pub fn await_more(&self, writes: u64) -> Result<()> {
         let target = self.acknowledged.load(Ordering::Relaxed) + writes;
         wait_until("more writes to be acknowledged", PROGRESS_TIMEOUT, || {

@@ -178,10 +178,6 @@ impl KeyConfig {
 
 impl JwtConfig {
     /// Parses and validates the `Config` object of an auth method.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the configuration is invalid.
     pub(super) fn read(mut object: Object, is_oidc: bool) -> Result<Self, ConfigError> {
         let decoded = |object: &mut Object| -> Result<_, DecodeError> {
             let client = if is_oidc {

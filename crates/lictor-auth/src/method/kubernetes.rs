@@ -47,10 +47,6 @@ fn check_jws_format(token: &str) -> Result<(), &'static str> {
 
 impl KubernetesConfig {
     /// Parses and validates the `Config` object of an auth method.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the configuration is invalid.
     pub(super) fn read(mut object: Object) -> Result<Self, ConfigError> {
         let settings = Self {
             host: object.string("Host")?,

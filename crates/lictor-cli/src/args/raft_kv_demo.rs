@@ -48,10 +48,6 @@ pub struct RaftKvDemoArgs {
 impl RaftKvDemoArgs {
     /// Converts the flags into agent configuration sources, plus the settings of the Raft-KV-Demo
     /// compatibility API.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ConfigError::Invalid`] for the first invalid flag.
     pub fn into_sources(self) -> Result<(ConfigSources, RaftKvDemoConfig), ConfigError> {
         let raddr = parse_host_port("-raddr", &self.raddr)?;
         if raddr.is_wildcard() {

@@ -40,12 +40,12 @@ const FENCING_TOKEN_VARIABLE: &str = "LICTOR_FENCING_TOKEN";
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for asking the server why the session has ended.
 const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time after which a command that is giving up says what it waits for.
+/// If cleaning up after an unsuccessful wait takes longer than this, the command tells the user what it is waiting for.
 const SLOW_CLEANUP: Duration = Duration::from_millis(1500);
-/// Time without a confirmation after which the lock counts as lost. With the 5 seconds that the job gets to exit, it is
-/// shorter than the default lock-delay of 15 seconds.
+/// The lock counts as lost if no server has confirmed it for this long. The job then gets 5 seconds to exit, so it has
+/// ended before the default lock-delay of 15 seconds lets another client start.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(8500);
-/// The number of retries that fit in [`CONFIRMATION_TIMEOUT`]. Each further one extends it by a second.
+/// The number of `-monitor-retry` retries that fit in [`CONFIRMATION_TIMEOUT`]. Each further one extends it by a second.
 const RETRIES_INCLUDED: u32 = 3;
 
 /// Returns the key that a `lock` command contends for, if `session_name` is the default name of its session.
@@ -178,7 +178,7 @@ async fn wait_for_shutdown(signals: &JobSignals, ui: &mut Ui<'_>) {
 async fn explain_loss(loss: Loss, client: &Client, session: &str) -> String {
     let ending = match loss {
         Loss::SessionEnded(Some(ending)) => *ending,
-        // The report of the loss could not wait for a slow server.
+        // The client library waits only briefly for the reason why a session has ended. Ask again, with a longer timeout.
         Loss::SessionEnded(None) | Loss::Released | Loss::KeyDeleted | Loss::Taken(_) => {
             let ending = timeout(EXPLANATION_TIMEOUT, client.session_ending(session)).await;
             match ending {
@@ -191,7 +191,7 @@ async fn explain_loss(loss: Loss, client: &Client, session: &str) -> String {
     describe(&ending)
 }
 
-/// Formats a reason, which may contain the text of other clients, for a terminal.
+/// Formats a reason for a terminal. It may contain text from other clients, so control characters are escaped.
 fn describe(reason: &impl fmt::Display) -> String {
     printable(&reason.to_string()).into_owned()
 }

@@ -162,7 +162,7 @@ pub(crate) async fn run(args: &LocksArgs, ui: &mut Ui<'_>) -> CommandResult {
     warn_about_acls(&reader.client, acls, ui).await
 }
 
-/// Fetches how the last holder of `key` ended, and that of the key which `lictor lock` uses for the same argument.
+/// Fetches how the last holder of `key` lost or released it. Also does so for `KEY/.lock`, which `lictor lock KEY` uses.
 async fn last_holders(
     reader: &mut OutageReader,
     key: &str,

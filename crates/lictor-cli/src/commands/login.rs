@@ -128,7 +128,7 @@ async fn login_with_oidc(
 
     let (mut browser, params) = loop {
         let (mut browser, _) = listener.accept().await.map_err(failed)?;
-        // If the browser has already reset the connection, the read below fails too.
+        // Ignore the error: it occurs if the browser has already reset the connection, and the read below then fails too.
         let _ = lictor_net::configure(&browser, lictor_net::Keepalive::ACCEPTED);
         let callback = timeout(CALLBACK_READ_TIMEOUT, read_callback(&mut browser)).await;
         match callback.ok().flatten() {

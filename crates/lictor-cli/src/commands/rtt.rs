@@ -128,7 +128,7 @@ pub(crate) async fn run(args: &RttArgs, ui: &mut Ui<'_>) -> CommandResult {
 }
 
 async fn connect(args: &RttArgs, ui: &mut Ui<'_>) -> Result<Client, CommandError> {
-    // The default node and the WAN coordinates are the agent's own.
+    // WAN coordinates and the default second node come from the agent itself, so `-datacenter` must not name another one.
     if args.wan == Some(true) || args.nodes.len() == 1 {
         ui.local_client(&args.client).await
     } else {

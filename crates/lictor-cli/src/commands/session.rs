@@ -94,7 +94,7 @@ async fn resolve_id(
     if SessionId::parse(prefix).is_some() {
         return Ok(prefix.to_owned());
     }
-    // An unset shell variable must not select the only session.
+    // An empty prefix matches every session. Reject it, so that an unset shell variable cannot select a session by accident.
     if prefix.is_empty() {
         return Err(CommandError::error("The session ID must not be empty"));
     }
@@ -124,10 +124,11 @@ async fn destroy(prefix: &str, format: OutputFormat, args: &ClientArgs, ui: &mut
     let id = resolve_id(prefix, &["session/list"], args, ui).await?;
     let client = ui.client(args)?;
     let failed = |error| request_failed("destroy session", error);
-    // The API reports success for a session that does not exist.
+    // Look the session up first, because destroying a session that does not exist also reports success.
     let found = client.fetch(ApiRequest::get(&format!("session/info/{id}"))).await;
     let found: Option<Vec<Value>> = found.map_err(failed)?;
-    // This is sent in any case. If ACLs have hidden the session, its error names the missing permission.
+    // Send the request even if the lookup has found nothing. ACLs may have hidden the session, and the server's error
+    // then names the missing permission.
     let response = client
         .send(ApiRequest::put(&format!("session/destroy/{id}"), ""))
         .await;

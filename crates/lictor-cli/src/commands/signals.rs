@@ -15,10 +15,6 @@ pub(crate) struct ShutdownSignals {
 
 impl ShutdownSignals {
     /// Installs the signal handlers.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the operating system fails to register a handler.
     pub(crate) fn new() -> io::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,

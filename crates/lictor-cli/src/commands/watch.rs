@@ -13,7 +13,7 @@ use crate::{start_watch, subprocess, watch_handler};
 
 pub(crate) async fn run(args: &WatchArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let query = build_query(&args.to_params()).map_err(|error| CommandError(error.to_string()))?;
-    // Each agent lists only the events that it has received.
+    // An event watch must stay with one agent, because each agent lists only the events that it has received itself.
     let client = if args.kind == "event" {
         ui.single_client(&args.client).await?
     } else {

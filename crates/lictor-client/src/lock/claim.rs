@@ -12,7 +12,8 @@ use crate::{ApiRequest, ApiResponse, Client, KvEntry, Loss, Session, kv};
 
 /// The `wait` of the blocking queries that wait for a lock to be released.
 const BLOCKING_WAIT: &str = "15000ms";
-/// Age above which an acquisition proves too little. The lock may have passed on while a late response was in transit.
+/// If the response that grants a lock takes longer than this, the client acquires the lock again. While the response
+/// was delayed, the session may have lost the lock to another client.
 const ACQUISITION_AGE_MAX: Duration = Duration::from_secs(4);
 
 /// The description of a lock.
@@ -36,7 +37,7 @@ pub(super) enum Kind {
 pub(super) struct Attempt<'a> {
     pub(super) recipe: &'a Recipe,
     pub(super) session: &'a str,
-    /// The end of the wait for other holders. A free lock is always acquired.
+    /// When to stop waiting for another holder. A lock that is free is acquired even after this time.
     pub(super) deadline: Option<Instant>,
     /// Receives the reason why the lock is unavailable.
     pub(super) obstacle: &'a mut Option<String>,
@@ -141,7 +142,7 @@ impl Recipe {
     /// Releases the lock, and then destroys the session. The opposite order would start a lock-delay.
     async fn give_up(&self, session: Session) -> Result<(), LockError> {
         let released = self.release(session.id()).await;
-        // The session expires if this fails.
+        // Ignore the error: a session that is not destroyed expires after its TTL.
         let _ = session.destroy().await;
         released
     }
@@ -155,14 +156,16 @@ impl Attempt<'_> {
                 Kind::Mutex { is_fair } => mutex::acquire(&mut self, is_fair).await?,
                 Kind::Semaphore { limit } => semaphore::acquire(&mut self, limit).await?,
             };
-            // Acquiring a held lock again does no harm.
+            // If the response was slow, the lock may have been lost since. Acquire it again, which is harmless if it is
+            // still held.
             if acquisition.is_none_or(|acquisition| acquisition.sent_at.elapsed() <= ACQUISITION_AGE_MAX) {
                 return Ok(acquisition);
             }
         }
     }
 
-    /// Reads the keys of the lock with their index. With `after`, first waits for a change, and returns `None` at the deadline.
+    /// Reads the keys of the lock, and returns them with the response's index. With `after`, this is a blocking query
+    /// for a change after that index, and returns `None` at the deadline.
     pub(super) async fn read(
         &self,
         after: Option<u64>,

@@ -12,14 +12,15 @@ use crate::session::{RELEASE_TIMEOUT, RETRY_INTERVAL};
 /// Time after the end of a wait that a request in flight gets to complete.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client's wait for a lock, in steps. Most programs call [`Lock::acquire`](super::Lock::acquire) instead.
+/// A client's wait for a lock, which returns control after each transient error so that the caller can report it. Most
+/// programs call [`Lock::acquire`](super::Lock::acquire) instead.
 ///
 /// Dropping it gives up the wait, as [`Self::withdraw`] does.
 #[derive(Debug)]
 pub struct Contender {
     claim: Claim,
     obstacle: Option<String>,
-    /// Whether the last step has failed, so that the next one must pause first.
+    /// Whether the last call of [`Self::wait`] has failed, so that the next one must pause before it retries.
     is_interrupted: bool,
 }
 
@@ -46,8 +47,9 @@ impl Contender {
         }
     }
 
-    /// Waits for the lock until `deadline`. A free lock is acquired even after that, so a request that is in flight gets up to 10
-    /// seconds more. If this future is cancelled, the lock may be held until the contender is dropped or withdrawn.
+    /// Waits for the lock until `deadline`. A request that is in flight at the deadline gets up to 10 seconds more, so
+    /// a free lock is acquired even if the deadline has passed. If this future is cancelled, the lock may be held until
+    /// the contender is dropped or withdrawn.
     ///
     /// # Errors
     ///
@@ -70,7 +72,7 @@ impl Contender {
         Err(error)
     }
 
-    /// Returns why the lock was last unavailable, as a clause.
+    /// Returns why the lock was last unavailable, as text that can follow a colon in a message.
     pub fn obstacle(&self) -> Option<&str> {
         self.obstacle.as_deref()
     }
@@ -131,12 +133,13 @@ impl Contender {
     async fn attempt(&mut self, deadline: Option<Instant>) -> Result<Option<Guard>, LockError> {
         let Claim { recipe, session } = &mut self.claim;
         if let Some(lost) = session.as_ref().filter(|session| !session.lease.is_held()) {
-            // The session may have been lost between two steps.
+            // The session was lost since the previous attempt. Replace it, unless an operator has destroyed it.
             let error = LockError::SessionLost(lost.lost().await);
             if !can_resume(&error) {
                 return Err(error);
             }
-            // That session may still exist, and may have acquired the lock with a request whose response was lost.
+            // The old session may still exist on the server, and may have acquired the lock with a request whose
+            // response was lost. Release the lock, or the new session would have to wait for the old one to expire.
             recipe.release(lost.id()).await.map_err(|error| match error {
                 LockError::Client { error, .. } => LockError::context("replace the expired session")(error),
                 other => other,
@@ -170,7 +173,7 @@ impl Contender {
 
 fn can_resume(error: &LockError) -> bool {
     match error {
-        // An operator destroys a waiter's session in order to stop it.
+        // Operators destroy a waiter's session in order to stop the waiter, so do not replace a destroyed session.
         LockError::SessionLost(Loss::SessionEnded(Some(ending))) => ending.reason != "destroyed",
         LockError::SessionLost(_) => true,
         error => error.is_transient(),

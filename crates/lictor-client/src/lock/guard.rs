@@ -12,9 +12,10 @@ use crate::lease::Lease;
 use crate::session::{LATE_AFTER, RETRY_INTERVAL};
 use crate::{Loss, Outage, Session, TxnOp};
 
-/// The `wait` of each query for the key. A connection that has vanished is replaced shortly after it.
+/// The `wait` of each blocking query on the lock's key. If no response arrives shortly after it, the connection is replaced.
 const WAIT: Duration = Duration::from_secs(10);
-/// The same with [`Confirmation`](super::Confirmation). Two of them count against its timeout before an outage even begins.
+/// Replaces [`WAIT`] if the lock has a [`Confirmation`](super::Confirmation). It is short, because a response confirms
+/// the lock only as of the start of its query. The last confirmation can thus be two waits old when an outage begins.
 const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
 /// Stands for no timeout.
 const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);

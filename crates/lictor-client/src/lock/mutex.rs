@@ -16,7 +16,8 @@ use crate::{ApiRequest, ApiResponse, KvEntry, Loss, kv};
 pub(super) const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 /// The `wait` of a request in the lock's queue.
 const QUEUE_WAIT: Duration = Duration::from_secs(300);
-/// Time after which another request joins it. A session keeps its position for as long as one of its requests is open.
+/// Time after which a second request enters the lock's queue, shortly before the first one times out. A session keeps
+/// its position only while one of its requests is open, so they must overlap.
 const QUEUE_OVERLAP_AFTER: Duration = Duration::from_secs(270);
 
 pub(super) async fn acquire(
@@ -43,7 +44,8 @@ pub(super) async fn acquire(
                 continue;
             }
         }
-        // A refusal without a change since is due to a lock-delay, whose end changes nothing that a query could wait for.
+        // If the last attempt was refused and the key has not changed since, the lock is in a lock-delay. The end of a
+        // lock-delay does not wake blocking queries, so poll instead.
         if refused_at == Some(version) && until(attempt.deadline, sleep(RETRY_INTERVAL)).await.is_none() {
             return Ok(None);
         }
@@ -74,7 +76,7 @@ pub(super) async fn acquire(
     }
 }
 
-/// Waits in the lock's queue until it grants the lock, or until no request is left in it.
+/// Waits in the lock's queue, with overlapping requests. Returns when one of them gets the lock, or when all have been refused.
 async fn wait_in_queue(attempt: &Attempt<'_>) -> Result<(BootTime, ApiResponse), LockError> {
     let mut open = FuturesUnordered::new();
     loop {
@@ -102,7 +104,7 @@ async fn send_acquire(
         .with("flags", LOCK_FLAGS.to_string())
         .with("explain", "");
     if let Some(wait) = wait {
-        // A `wait` of zero would select the server's default.
+        // Add a millisecond, because a `wait` of zero would select the server's default.
         request = request
             .with("queue", "")
             .with("wait", format!("{}ms", wait.as_millis() + 1));
@@ -134,7 +136,7 @@ pub(super) fn is_unused(entry: &KvEntry) -> bool {
 }
 
 impl ApiResponse {
-    /// Converts the [`refusal`](Self::refusal) of an acquisition into a clause.
+    /// Converts the [`refusal`](Self::refusal) of an acquisition into text for a message to the user.
     pub fn explain_refusal(&self) -> Option<String> {
         let refusal = self.refusal.as_deref()?;
         Some(match refusal.split_once('=') {

@@ -40,7 +40,8 @@ pub(super) async fn acquire(attempt: &mut Attempt<'_>, limit: u64) -> Result<Opt
                 fencing_token: None,
             }));
         }
-        // The others would not count a holder without its key, and would exceed the limit.
+        // This session's contender key was deleted or released, so write it again first. Other contenders treat a
+        // holder without its key as dead, and would take its slot and exceed the limit.
         if entries
             .iter()
             .all(|entry| entry.session.as_deref() != Some(session))
@@ -134,7 +135,8 @@ async fn write(recipe: &Recipe, list: &Holders, modify_index: u64) -> Result<boo
     let request = ApiRequest::put(&path(recipe, LOCK_KEY), body)
         .with("cas", modify_index.to_string())
         .with("flags", SEMAPHORE_FLAGS.to_string());
-    // A repeat of a write that was applied returns `false`, and the caller then reads the list again.
+    // The write is safe to retry. If the first attempt was applied, the retry returns `false`, and the caller reads the
+    // list again.
     let written = recipe.client.send(request.idempotent()).await;
     Ok(written.map_err(LockError::context("update lock"))?.is_true())
 }

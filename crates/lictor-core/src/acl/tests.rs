@@ -105,7 +105,7 @@ fn deleted_initial_token_is_recreated_only_in_a_later_term() {
     let row = Some(acl_delete::Row::Token(vec![7; 16].into()));
     leader.apply(&Command::AclDelete(AclDelete {
         row,
-        keeps_acl_copies: false,
+        keeps_replicated_acls: false,
     }));
 
     assert_eq!(leader.advance(1000), 0);

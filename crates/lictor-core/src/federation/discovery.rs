@@ -1,8 +1,12 @@
-//! Decides which servers of other datacenters this server greets, and turns their replies into changes of the table.
+//! Discovers the servers of other datacenters, and monitors them with heartbeats, which are called *greetings*.
 //!
-//! In a healthy federation, a server greets one server of each datacenter once a second, and both messages have a few
-//! bytes. It greets the other servers only while it looks for a better one. It also greets the configured addresses, and
-//! those that replies mention, until their datacenters respond at the addresses in the table.
+//! A greeting and its reply can each carry a *description*: the list of servers in the sender's datacenter. This module turns
+//! descriptions into proposed changes of the replicated [`FederationTable`]. A reply can also carry *hints*: addresses of third
+//! datacenters.
+//!
+//! In a healthy federation, a server greets one server of each datacenter once a second, and both messages have a few bytes. It
+//! greets that datacenter's other servers only while it looks for a better one. It also greets the addresses from
+//! `retry_join_wan` and from hints, until their datacenters respond at the addresses in the table.
 //!
 //! The caller passes in the time and the results, and carries out the effects of [`WanDiscovery::step`].
 
@@ -25,22 +29,26 @@ use crate::membership::cluster_membership::ClusterMembership;
 
 /// The longest time between two calls of [`WanDiscovery::step`], unless [`WanDiscovery::is_idle`].
 pub const WAN_TICK: Duration = Duration::from_millis(250);
-/// The interval between greetings. It ends half a tick early, so that it does not take a fifth tick.
+/// The interval between greetings, which is one second in effect. It is half a [`WAN_TICK`] shorter, so that a tick that comes
+/// slightly early does not postpone the greeting to the next tick.
 const GREETING_INTERVAL: Duration = Duration::from_millis(875);
 /// The interval between greetings once a datacenter has been silent for [`LONG_OUTAGE`].
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(3);
 const LONG_OUTAGE: Duration = Duration::from_secs(30);
-/// The interval to which the attempts at a configured or mentioned address back off.
+/// The longest backoff between greetings to an address from `retry_join_wan` or from a hint.
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// A gap this long between two steps means that this process was paused. Replies may then be waiting in its sockets.
+/// A gap this long between two steps means that this process was paused. Replies may then be waiting unread in its sockets, so
+/// the gap does not count as silence of the other datacenters.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
-/// For how long a description waits to be stored. An older one could bring back a server that has been removed since.
+/// How long another datacenter's list of servers may wait for the leader to store it. It is then dropped, because storing an
+/// outdated list could bring back a server that an operator has removed meanwhile.
 const PENDING_FOR: Duration = Duration::from_secs(5);
-/// Maximum number of descriptions that wait to be stored. Further ones are dropped, and their senders repeat them.
+/// Maximum number of received server lists that wait for the leader to store them. Further ones are dropped, and their senders
+/// send them again.
 const PENDING_MAX: usize = 256;
-/// Maximum number of descriptions in one proposal, which must fit in a log entry.
+/// Maximum number of datacenter descriptions in one proposal, which must fit in a log entry.
 const PROPOSED_MAX: usize = 32;
-/// Maximum number of servers that are taken from one description.
+/// Maximum number of servers that are read from another datacenter's list of its servers.
 const DESCRIBED_MAX: usize = 4 * SERVERS_MAX;
 /// Maximum number of addresses in the hint about one datacenter.
 const HINT_ADDRESSES_MAX: usize = 3;
@@ -95,7 +103,7 @@ pub struct WanPeer {
 /// The way in which a greeting has ended.
 #[derive(Debug, Clone)]
 pub enum GreetingResult {
-    /// The server has replied after this time, which excludes any handshake.
+    /// The server has replied. The duration is the round-trip time, without the connection's handshake.
     Reply(WanPeer, Box<WanGreetingReply>, Duration),
     /// The address belongs to this server's own cluster.
     OwnCluster,
@@ -117,17 +125,18 @@ pub enum WanEffect {
     Propose(Vec<FederationChange>),
 }
 
-/// One server's half of the discovery of other datacenters.
+/// The state with which one server discovers and monitors the other datacenters.
 #[derive(Debug, Default)]
 pub struct WanDiscovery {
     settings: WanSettings,
-    /// The listed datacenters, by name.
+    /// The connection state of each datacenter that still has servers, by name.
     links: BTreeMap<String, DatacenterLink>,
     /// The addresses that are being greeted.
     contacts: BTreeMap<String, Contact>,
     /// The configured addresses, each with the datacenter that has last responded there.
     seeds: BTreeMap<String, Option<String>>,
-    /// The descriptions that the table does not reflect yet, by datacenter and sender, with their time of arrival.
+    /// The server lists that other datacenters have sent and that the leader has not stored yet, by datacenter and sender, with
+    /// their time of arrival.
     pending: BTreeMap<(String, u64), (Duration, DatacenterDescription)>,
     /// The earliest time for the next proposal, or `None` while one is in flight.
     next_proposal: Option<Duration>,
@@ -145,7 +154,7 @@ struct Contact {
     /// The error of the latest attempt, unless that was a timeout.
     refusal: Option<String>,
     known_digest: u64,
-    /// Whether the other side has stored this datacenter's description.
+    /// Whether the server at this address has stored this datacenter's list of servers, so that greetings can omit it.
     is_introduced: bool,
 }
 
@@ -159,7 +168,7 @@ impl WanDiscovery {
         }
     }
 
-    /// Returns the observations of each listed datacenter, ordered by name.
+    /// Returns the connection state of each datacenter that still has servers, ordered by name.
     pub fn links(&self) -> impl Iterator<Item = (&str, &DatacenterLink)> {
         self.links.iter().map(|(name, link)| (name.as_str(), link))
     }
@@ -178,7 +187,8 @@ impl WanDiscovery {
         }
     }
 
-    /// Returns whether all configured addresses lead to datacenters that respond, so that no new lookup is needed.
+    /// Returns whether all configured addresses lead to datacenters that respond. The names in `retry_join_wan` then need not
+    /// be resolved again.
     pub fn has_joined_all(&self) -> bool {
         !self.links.is_empty()
             && self
@@ -187,7 +197,7 @@ impl WanDiscovery {
                 .all(|datacenter| self.is_joined(datacenter.as_deref()))
     }
 
-    /// Returns the configured addresses that lead to no listed datacenter, each with the error of its latest attempt.
+    /// Returns the configured addresses at which no known datacenter responds, each with the error of its latest attempt.
     pub fn failed_seeds<'a>(
         &'a self,
         table: &'a FederationTable,
@@ -204,7 +214,7 @@ impl WanDiscovery {
         })
     }
 
-    /// Makes all further descriptions say that this server has left.
+    /// Makes all further greetings and replies announce that this server has left its cluster.
     pub fn leave(&mut self) {
         self.is_leaving = true;
     }
@@ -252,7 +262,8 @@ impl WanDiscovery {
         effects
     }
 
-    /// Returns a greeting for `join -wan` or for leaving, to which the other side replies once it has stored it.
+    /// Returns the greeting for `join -wan` or for leaving. It lists this datacenter's servers, and the receiver replies only
+    /// after it has stored that list.
     pub fn introduction(&self, context: &WanContext<'_>) -> WanGreeting {
         WanGreeting {
             known_digest: 0,
@@ -296,7 +307,8 @@ impl WanDiscovery {
         }
     }
 
-    /// Records `peer`'s description of its datacenter. Returns whether the table has yet to reflect it.
+    /// Records the list of servers that `peer` has sent for its datacenter. Returns `true` if the list changes the replicated
+    /// table, and so still has to be proposed.
     pub fn observe(
         &mut self,
         peer: &WanPeer,
@@ -320,7 +332,7 @@ impl WanDiscovery {
         true
     }
 
-    /// Returns whether a description from `peer` is waiting to be stored.
+    /// Returns whether the list of servers that `peer` has sent is still waiting for the leader to store it.
     pub fn is_pending(&self, peer: &WanPeer) -> bool {
         self.pending
             .contains_key(&(peer.datacenter.clone(), peer.raft_id.0))
@@ -417,7 +429,8 @@ impl WanDiscovery {
         }
         let is_pending =
             (reply.description.clone()).is_some_and(|description| self.observe(peer, description, context));
-        // The address of a listed server may have passed to a server of another datacenter.
+        // The table has this address for one datacenter, but a server of another datacenter has replied, for example because
+        // the IP address was reassigned. Count that as a failure to reach the expected server.
         let is_at_address = |row: &&DatacenterRow| has_address(row, address);
         if table
             .listed()
@@ -453,7 +466,8 @@ impl WanDiscovery {
                 !is_pending && (reply.description.is_some() || contact.known_digest == reply.digest);
             *contact = Contact {
                 sent_at: contact.sent_at,
-                // The link keeps only the chosen server's hints, so any other server must send its own again.
+                // A server omits its description and hints if the greeting has their digest. Only those of the chosen server
+                // are kept, so any other server must send them in full again, in case it is chosen next.
                 known_digest: if is_chosen && is_current { reply.digest } else { 0 },
                 is_introduced: !reply.wants_description,
                 ..Contact::default()
@@ -461,7 +475,8 @@ impl WanDiscovery {
         }
     }
 
-    /// Keeps a pause of this process from counting as the silence of all other datacenters.
+    /// Moves the times of last contact forward after a pause of this process. Otherwise the process would resume, find no
+    /// recent reply from any datacenter, and fail all requests to them.
     fn discount_pause(&mut self, now: Duration) {
         let gap = self
             .last_step
@@ -482,7 +497,8 @@ impl WanDiscovery {
             if old.is_none_or(|link| link.cluster_id != row.cluster_id) {
                 let link = DatacenterLink::new(row, old.map_or(0, DatacenterLink::generation), now);
                 self.links.insert(row.name.clone(), link);
-                // Requests are waiting, so greet the servers now, whatever earlier attempts have shown.
+                // The datacenter is new or has a new cluster, and requests wait until one of its servers replies. Clear the
+                // backoff from earlier failures, so that its servers are greeted at once.
                 for server in present_servers(row) {
                     if let Some(contact) = self
                         .contacts
@@ -501,7 +517,8 @@ impl WanDiscovery {
                 continue;
             };
             link.update_status(row, do_all_refuse, now);
-            // The change may come from a server that lags, so ask the chosen one for its description again.
+            // The datacenter's servers have changed in the table, possibly because a lagging server sent an outdated list.
+            // Forget the digest, so that the chosen server sends its current list again and corrects the table.
             if link.servers != row.servers {
                 link.servers.clone_from(&row.servers);
                 let contact = link
@@ -523,7 +540,8 @@ impl WanDiscovery {
         let failures = |address: &str| self.contacts.get(address).map_or(0, |contact| contact.failures);
         let backoff =
             |address: &str| (GREETING_INTERVAL * failures(address).clamp(1, 8)).min(RETRY_INTERVAL_MAX);
-        // Two datacenters that have both moved to new addresses find each other again through a third.
+        // If two datacenters both move to new addresses, neither can reach the other at the stored ones. Greet the addresses
+        // that a third datacenter has reported (its hints), so that they find each other again.
         let hints = self.links.values().flat_map(|link| &link.hints);
         let missing = hints.filter(|hint| !self.is_joined(Some(&hint.datacenter)));
         for address in missing.flat_map(|hint| &hint.addresses) {
@@ -563,7 +581,8 @@ impl WanDiscovery {
         wanted
     }
 
-    /// Returns whether an address at which this datacenter is expected needs no further greeting.
+    /// Returns whether `datacenter` is this server's own, or one that is not down. A configured or hinted address of such a
+    /// datacenter need not be greeted.
     fn is_joined(&self, datacenter: Option<&str>) -> bool {
         datacenter.is_some_and(|name| {
             name == self.settings.datacenter
@@ -629,7 +648,8 @@ impl WanDiscovery {
         }
     }
 
-    /// Returns addresses of the datacenters that respond. Others are omitted, so that nobody learns of a retired one.
+    /// Returns the addresses of third datacenters to include in a reply. Only datacenters that respond are included, so that
+    /// the addresses of a retired one do not keep spreading.
     fn hints(&self, table: &FederationTable) -> Vec<WanHint> {
         let hint = |row: &DatacenterRow| {
             let link = self.links.get(&row.name).filter(|link| link.chosen().is_some())?;
@@ -658,7 +678,7 @@ fn lists(table: &FederationTable, peer: &WanPeer) -> bool {
     })
 }
 
-/// Returns whether the reply of a link's chosen server is overdue.
+/// Returns whether the server that receives a datacenter's forwarded requests is overdue with its reply to a greeting.
 fn is_late(contacts: &BTreeMap<String, Contact>, link: &DatacenterLink, now: Duration) -> bool {
     let contact = link.chosen().and_then(|chosen| contacts.get(&chosen.address));
     let sent_at = contact
@@ -667,7 +687,8 @@ fn is_late(contacts: &BTreeMap<String, Contact>, link: &DatacenterLink, now: Dur
     sent_at.is_some_and(|sent_at| link.is_late(sent_at, now))
 }
 
-/// Drops the parts of a reply that exceed what any server sends, because a link keeps them in memory.
+/// Truncates a reply to the sizes that a correct server sends. Parts of it are kept in memory, which a faulty peer could
+/// otherwise exhaust.
 fn bound_reply(reply: &mut WanGreetingReply) {
     reply.hints.truncate(DATACENTERS_MAX);
     for hint in &mut reply.hints {

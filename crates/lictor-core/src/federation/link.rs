@@ -14,12 +14,13 @@ use lictor_proto::{LogIndex, RaftId};
 
 use crate::federation::table::present_servers;
 
-/// A greeting is late after this time and two round trips. That allows for one retransmission.
+/// The reply to a greeting (the heartbeat between datacenters) is late after this time plus two round trips. That allows for
+/// one TCP retransmission.
 const LATE_AFTER: Duration = Duration::from_millis(500);
-/// New requests fail after this silence and four round trips.
+/// New requests for a datacenter fail once it has not replied for this time plus four round trips.
 const SILENT_AFTER: Duration = Duration::from_secs(4);
-/// Waiting queries fail after this silence, as they do after the loss of the local leader. The holder of a lock thus learns
-/// of a cut before its session can expire.
+/// Open blocking queries fail once the datacenter has not replied for this long, as they do after the loss of the local leader.
+/// A client that holds a lock there thus learns of a network partition before its session can expire.
 const DOWN_AFTER: Duration = Duration::from_secs(7);
 /// For how long another server is preferred after a request to the chosen one has failed.
 const AVOID_FOR: Duration = Duration::from_secs(2);
@@ -31,9 +32,10 @@ pub enum LinkStatus {
     Searching,
     /// Requests go to this server.
     Up(ChosenServer),
-    /// No server has responded for some seconds. New requests fail, but waiting queries may outlast a short cut.
+    /// No server has responded for some seconds. New requests fail, but open blocking queries keep waiting, in case the network
+    /// partition is short.
     Silent,
-    /// All servers refuse connections, or the silence has lasted. All requests fail.
+    /// All servers refuse connections, or none has responded for 7 seconds. All requests fail.
     Down,
 }
 
@@ -44,7 +46,8 @@ pub struct ChosenServer {
     pub raft_id: RaftId,
     /// Its address, as `host:port`.
     pub address: String,
-    /// Increases with each choice. A connection from an earlier choice may still be waiting to retransmit after a cut.
+    /// Increases each time a server is chosen, so that connections from before the choice are not reused. After a network
+    /// partition, such a connection may stay in TCP's retransmission backoff for a long time.
     pub generation: u64,
 }
 
@@ -57,16 +60,17 @@ pub struct DatacenterLink {
     pub status: LinkStatus,
     /// The smoothed round-trip time of the greetings, once one has been answered.
     pub round_trip: Option<Duration>,
-    /// A recent committed index of the datacenter, for the identities of writes.
+    /// A recent committed index of the datacenter. Forwarded writes carry it, so that the leader there can recognize their
+    /// retries.
     pub writes_since: Option<LogIndex>,
     /// Whether the chosen server knows a leader.
     pub has_leader: bool,
-    /// The reason for the latest refusal, until a server is chosen again.
+    /// The error of the latest refused connection or handshake. It is cleared when a server is chosen.
     pub last_refusal: Option<String>,
     /// The Raft IDs of the servers with which the chosen one has lost contact.
     unreachable: Vec<u64>,
     pub(super) hints: Vec<WanHint>,
-    /// The datacenter's servers in the table, as of the last step.
+    /// The datacenter's servers as last read from the replicated table, for detecting changes.
     pub(super) servers: Vec<WanServer>,
     /// The time of the latest reply, or else of this link's creation.
     pub(super) last_contact: Duration,
@@ -108,7 +112,8 @@ impl DatacenterLink {
             && !self.unreachable.contains(&raft_id)
     }
 
-    /// Returns whether this cluster may still grant locks, because it has a leader or has not been asked yet.
+    /// Returns whether the other datacenter's cluster may have a leader, and so may still grant locks. That is assumed while
+    /// this server is still searching for a server there.
     pub fn may_have_leader(&self) -> bool {
         match self.status {
             LinkStatus::Searching => true,
@@ -152,7 +157,7 @@ impl DatacenterLink {
 
     /// Records a reply of the chosen server.
     pub(super) fn record_reply(&mut self, reply: &WanGreetingReply, round_trip: Duration, now: Duration) {
-        // A greeting that waited out a short cut says nothing about the distance.
+        // Cap each sample. A reply that was held up by a short network partition would otherwise inflate the estimate.
         let smooth = |old: Duration| (old * 3 + round_trip.min(old * 2 + Duration::from_millis(20))) / 4;
         self.round_trip = Some(self.round_trip.map_or(round_trip, smooth));
         self.writes_since = reply.writes_since.map(LogIndex);
@@ -163,7 +168,7 @@ impl DatacenterLink {
         }
     }
 
-    /// Gives up the chosen server if it is silent or has left. `do_all_refuse` tells whether the latest attempt to reach
+    /// Stops using the chosen server if it is silent or has left. `do_all_refuse` tells whether the latest attempt to reach
     /// each server has failed with an error, as opposed to a timeout.
     pub(super) fn update_status(&mut self, row: &DatacenterRow, do_all_refuse: bool, now: Duration) {
         self.avoid_until.take_if(|until| now >= *until);

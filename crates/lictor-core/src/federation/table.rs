@@ -19,7 +19,8 @@ const LEFT_MAX: usize = 8;
 /// Maximum total length of a server's name, node ID and address. A server with longer ones is not recorded.
 const SERVER_MAX_BYTES: usize = 640;
 
-/// The start of the text of [`DatacenterRefused::OtherCluster`], which may also arrive as another server's reason.
+/// The start of the text of [`DatacenterRefused::OtherCluster`]. It identifies that error when another server reports it as
+/// text in a rejected handshake.
 pub const OTHER_CLUSTER_MESSAGE: &str = "another cluster is known as datacenter";
 
 /// The other datacenters, and the addresses at which they reach this one.
@@ -92,8 +93,9 @@ impl FederationTable {
     ///
     /// # Errors
     ///
-    /// Returns the reason if it may not. An empty successor of a known cluster is refused, because it would grant the
-    /// locks that clients still hold.
+    /// Fails if the name is invalid, if the table is full, or if another cluster has the name. For example, a datacenter that
+    /// was rebuilt with empty data directories is refused, because it would grant locks that clients of the old cluster still
+    /// hold.
     pub fn admits(&self, name: &str, cluster_id: &[u8]) -> Result<(), DatacenterRefused> {
         let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
         if !(1..=NAME_MAX_BYTES).contains(&name.len()) || !name.bytes().all(is_name_byte) {
@@ -141,7 +143,7 @@ impl FederationTable {
         self.wan_addresses.retain(|id, _| is_member(*id));
     }
 
-    /// Returns the row that results from a description, or `None` if the description changes nothing.
+    /// Returns the datacenter's row after merging the list of servers in `description`, or `None` if the row would not change.
     pub(crate) fn observed(&self, description: &DatacenterDescription) -> Option<DatacenterRow> {
         self.admits(&description.name, &description.cluster_id).ok()?;
         let old = self.datacenters.get(&description.name);
@@ -151,7 +153,8 @@ impl FederationTable {
             cluster_id: description.cluster_id.clone(),
             ..DatacenterRow::default()
         });
-        // A follower that lags, or a server that has missed its own removal, describes an earlier membership.
+        // A follower that lags, or a server that has missed its own removal, sends an outdated list of servers. Only a list
+        // with a higher log index may therefore mark servers as having left.
         let is_newer = old.is_none() || description.index > row.index;
         if is_newer {
             row.index = description.index;
@@ -165,7 +168,8 @@ impl FederationTable {
         for server in &description.servers {
             let is_sender = server.raft_id == description.sender;
             let is_present = present_servers(&row).any(|known| known.raft_id == server.raft_id);
-            // A failed server stays out after `force-leave -wan`, although its own cluster still lists it.
+            // After `force-leave -wan`, a failed server is still a member of its own cluster, and so still appears in that
+            // cluster's descriptions. Do not add it back while the sender reports it as unreachable.
             let is_alive = !description.unreachable.contains(&server.raft_id);
             let may_enter = is_alive && (is_newer || is_sender && description.index == row.index);
             if is_sender && description.is_leaving {

@@ -1,7 +1,7 @@
 //! The leader's record of the client agents' heartbeats. It accepts one process per node at a time.
 //!
-//! A copy of an agent's data directory has the same name and node ID as the original, and so does a restarted agent.
-//! The two differ only in whether the previous process is still running.
+//! A clone, which runs on a copy of an agent's data directory, has the same name and node ID as the original, and so does a
+//! restarted agent. The two differ only in whether the previous process is still running.
 //!
 //! Every agent in the catalog is tracked, so the state quota bounds the record. An entry leaves with its node.
 
@@ -28,7 +28,7 @@ const REVIEW_RUNS: usize = 32;
 const REVIEWED_MIN: usize = 16;
 /// Maximum length of an agent's address. Heartbeats with a longer one are ignored.
 const ADDRESS_MAX_BYTES: usize = 512;
-/// How long a node is reserved against a known copy after the original's last heartbeat. An agent leaves when it restarts.
+/// How long a node is reserved against a known clone after the original's last heartbeat. An agent leaves when it restarts.
 const RESERVED_FOR: Duration = Duration::from_secs(10);
 
 /// The process that holds each client agent's node.
@@ -65,8 +65,8 @@ struct Holder {
     is_node_vacant: bool,
     /// Whether a run has noticed the silence since the last heartbeat.
     is_silence_noticed: bool,
-    /// The address of one running copy, and the time of its last heartbeat.
-    duplicate: Option<(String, Duration)>,
+    /// The address of one running clone, and the time of its last heartbeat.
+    known_clone: Option<(String, Duration)>,
 }
 
 impl AgentHeartbeats {
@@ -82,7 +82,7 @@ impl AgentHeartbeats {
             .is_some_and(|holder| !holder.is_silence_noticed)
     }
 
-    /// Has the next run examine an agent that the previous leader found silent.
+    /// Makes the next autopilot run examine an agent from which the previous leader had stopped receiving heartbeats.
     pub fn suspect(&mut self, name: &str) {
         self.suspects.insert(fold_name(name));
     }
@@ -174,7 +174,7 @@ impl AgentHeartbeats {
             Some(holder) if holder.prevails(&alive, now) => {
                 return Some(holder.refuse(alive, now));
             }
-            None if alive.is_duplicate && is_reserved(&alive, observed_for) => {
+            None if alive.is_clone && is_reserved(&alive, observed_for) => {
                 return Some(AgentAliveReply {
                     is_refused: true,
                     ..AgentAliveReply::default()
@@ -191,7 +191,7 @@ impl AgentHeartbeats {
                     has_disconnected: false,
                     is_node_vacant: alive.is_node_vacant,
                     is_silence_noticed: false,
-                    duplicate: None,
+                    known_clone: None,
                 };
                 self.holders.insert(name, holder);
             }
@@ -204,17 +204,17 @@ fn node_named<'a>(state: &'a State, name: &[u8]) -> Option<&'a Arc<NodeRow>> {
     state.node(std::str::from_utf8(name).ok()?)
 }
 
-/// Returns whether a known copy must stay out of a node whose original has been silent for `silence`.
-fn is_reserved(copy: &AgentAlive, silence: Duration) -> bool {
-    !copy.is_node_vacant || silence < RESERVED_FOR
+/// Returns whether a known clone must stay out of a node whose original has been silent for `silence`.
+fn is_reserved(clone: &AgentAlive, silence: Duration) -> bool {
+    !clone.is_node_vacant || silence < RESERVED_FOR
 }
 
 impl Holder {
-    /// Returns whether this process keeps the node against `other`. A copy can be the first to reach a new leader, so the
+    /// Returns whether this process keeps the node against `other`. A clone can be the first to reach a new leader, so the
     /// process that was accepted first wins.
     fn prevails(&self, other: &AgentAlive, now: Duration) -> bool {
         let silence = now.saturating_sub(self.last_heartbeat);
-        if other.is_duplicate {
+        if other.is_clone {
             return is_reserved(other, silence);
         }
         let was_first = self.held_for + silence >= Duration::from_millis(other.held_for_ms);
@@ -227,11 +227,11 @@ impl Holder {
             self.previous_heartbeat = Some(std::mem::replace(&mut self.last_heartbeat, now));
             (self.held_for, self.is_silence_noticed) = (held_for, false);
         }
-        self.duplicate.take_if(|(_, at)| now > *at + AGENT_ALIVE_WITHIN);
+        self.known_clone.take_if(|(_, at)| now > *at + AGENT_ALIVE_WITHIN);
         AgentAliveReply {
             is_refused: false,
-            has_duplicate: self.duplicate.is_some(),
-            other_address: self.duplicate.clone().unwrap_or_default().0,
+            has_clone: self.known_clone.is_some(),
+            other_address: self.known_clone.clone().unwrap_or_default().0,
         }
     }
 
@@ -239,21 +239,21 @@ impl Holder {
     /// because it may have been in flight when the holder stopped.
     fn refuse(&mut self, other: AgentAlive, now: Duration) -> AgentAliveReply {
         let refused_for = Duration::from_millis(other.refused_for_ms);
-        let has_duplicate = self
+        let has_clone = self
             .previous_heartbeat
             .is_some_and(|at| now.saturating_sub(at) < refused_for);
-        // Keep naming the same copy, so that the original does not log each of several in turn.
-        if has_duplicate
+        // Keep naming the same clone, so that the original does not log each of several in turn.
+        if has_clone
             && self
-                .duplicate
+                .known_clone
                 .as_ref()
                 .is_none_or(|(address, _)| *address == other.address)
         {
-            self.duplicate = Some((other.address, now));
+            self.known_clone = Some((other.address, now));
         }
         AgentAliveReply {
             is_refused: true,
-            has_duplicate,
+            has_clone,
             other_address: self.address.clone(),
         }
     }
@@ -289,24 +289,21 @@ mod tests {
         }
     }
 
-    /// Returns whether the heartbeat is refused, and the address of a proven duplicate.
+    /// Returns whether the heartbeat is refused, and the address of a proven clone.
     fn send(leader: &mut AgentHeartbeats, alive: AgentAlive, now: u64) -> (bool, Option<String>) {
         let reply = leader
             .record(alive, &State::default(), Duration::from_secs(now))
             .unwrap();
-        (
-            reply.is_refused,
-            reply.has_duplicate.then_some(reply.other_address),
-        )
+        (reply.is_refused, reply.has_clone.then_some(reply.other_address))
     }
 
     #[test]
-    fn copies_are_refused_and_found_out_after_two_heartbeats_of_the_original() {
+    fn clones_are_refused_and_found_out_after_two_heartbeats_of_the_original() {
         let mut leader = AgentHeartbeats::default();
 
         for now in 10..=13 {
-            let copy = (now == 13).then(|| "host-1".to_owned());
-            assert_eq!(send(&mut leader, heartbeat(0, now), now), (false, copy));
+            let clone = (now == 13).then(|| "host-1".to_owned());
+            assert_eq!(send(&mut leader, heartbeat(0, now), now), (false, clone));
             for id in 1..10 {
                 let original = (now >= 12).then(|| "host-0".to_owned());
                 assert_eq!(send(&mut leader, refused(id, now), now), (true, original));
@@ -340,19 +337,19 @@ mod tests {
     }
 
     #[test]
-    fn known_copy_takes_a_vacant_node_only_after_the_time_for_a_restart() {
-        let known_copy = |now| AgentAlive {
-            is_duplicate: true,
+    fn known_clone_takes_a_vacant_node_only_after_the_time_for_a_restart() {
+        let known_clone = |now| AgentAlive {
+            is_clone: true,
             is_node_vacant: true,
             ..heartbeat(5, now)
         };
         // A leader that was elected during the restart has not heard from the original.
-        for first in [heartbeat(0, 10), known_copy(10)] {
+        for first in [heartbeat(0, 10), known_clone(10)] {
             let mut leader = AgentHeartbeats::default();
             send(&mut leader, first, 10);
 
             assert_eq!(
-                [19, 20].map(|now| send(&mut leader, known_copy(now), now).0),
+                [19, 20].map(|now| send(&mut leader, known_clone(now), now).0),
                 [true, false]
             );
         }
@@ -504,17 +501,17 @@ mod tests {
     }
 
     #[test]
-    fn known_copy_never_takes_a_live_node_and_an_unknown_one_yields_to_the_original() {
+    fn known_clone_never_takes_a_live_node_and_an_unknown_one_yields_to_the_original() {
         let mut leader = AgentHeartbeats::default();
-        let known_copy = |now| AgentAlive {
-            is_duplicate: true,
+        let known_clone = |now| AgentAlive {
+            is_clone: true,
             ..heartbeat(5, now)
         };
 
-        assert!(send(&mut leader, known_copy(10), 10).0);
+        assert!(send(&mut leader, known_clone(10), 10).0);
         assert!(!send(&mut leader, heartbeat(9, 10), 10).0);
         assert!(!send(&mut leader, heartbeat(0, 10), 10).0);
         assert!(send(&mut leader, heartbeat(9, 11), 11).0);
-        assert!(send(&mut leader, known_copy(19), 19).0);
+        assert!(send(&mut leader, known_clone(19), 19).0);
     }
 }

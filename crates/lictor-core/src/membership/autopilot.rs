@@ -25,8 +25,8 @@ pub use promotion::describe_promotion_blocker;
 pub use requests::MemberRequest;
 pub(crate) use requests::Requests;
 
-/// Minimum number of voters that remain after a dead voter is removed. Fewer voters tolerate no failure, and
-/// keep fewer copies of the data.
+/// Minimum number of voters that remain after a dead voter is removed. Fewer voters tolerate no failure, and keep fewer
+/// replicas of the data.
 const CLEANUP_VOTERS_MIN: usize = 3;
 
 /// Autopilot settings, as in Consul.
@@ -110,7 +110,8 @@ pub(crate) struct AutopilotPlan {
     pub(crate) results: Vec<(ProposalId, Result<(), ProposeError>)>,
     /// Whether to transfer leadership, because the leader cannot remove itself.
     pub(crate) should_transfer: bool,
-    /// How often the cluster clock must advance for the removal of failed agents, if this run examined any.
+    /// How often the leader must advance the cluster clock, which measures how long agents have been failed. `None` if this run
+    /// found no failed agent.
     pub(crate) clock_interval: Option<Duration>,
 }
 
@@ -155,7 +156,8 @@ impl Autopilot {
         (health.survey, health.caught_up) = (self.survey.clone(), self.caught_up.clone());
     }
 
-    /// Continues to count the silence that the previous leader observed.
+    /// Takes over how long each of `nodes` had been silent under the previous leader, so that an election does not restart
+    /// their failure timeouts.
     pub(crate) fn inherit(&mut self, nodes: Vec<SilentNode>) {
         self.node_health.inherit(nodes);
     }
@@ -194,7 +196,9 @@ impl Autopilot {
             return plan;
         }
         if input.survey_age > STALL_THRESHOLD {
-            // A member that responded so long ago may have stopped, so the survey permits no membership change.
+            // The responses to the probes are outdated, because this run has waited long for the apply stage. A member that
+            // responded may have stopped since, so changing the membership could cost the quorum. Only update the health of
+            // nodes.
             self.node_health.update(input, self.observed_for, now, &mut plan);
             requests.expire(now, &mut plan);
             return plan;

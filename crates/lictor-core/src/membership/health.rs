@@ -81,7 +81,7 @@ pub struct AutopilotInput {
     pub reconnect_timeout: Duration,
     /// The responses to probes that were sent after [`crate::Action::CollectHealth`].
     pub survey: Survey,
-    /// How long the collection waited for the apply stage after the survey.
+    /// The age of `survey`. It is high if collecting the other fields had to wait for the apply stage.
     pub survey_age: Duration,
     /// The leader's [`State::clock_ms`].
     pub clock_ms: u64,

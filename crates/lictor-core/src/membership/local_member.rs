@@ -8,7 +8,7 @@
 //! and before it sends a response.
 
 mod bootstrap;
-mod duplicates;
+mod clones;
 mod peer_processes;
 
 use std::collections::BTreeMap;
@@ -19,9 +19,9 @@ use lictor_proto::v1::{BootstrapRecord, Hello, Join, JoinReply, ServerRow};
 
 use super::millis;
 use crate::{ClusterMembership, ProposeError, address};
-pub use duplicates::DUPLICATE_REMEDY;
-use duplicates::KnownCopy;
-pub use peer_processes::{DuplicateProcess, Link, PeerProcesses};
+pub use clones::CLONE_REMEDY;
+use clones::KnownClone;
+pub use peer_processes::{ClonedProcess, Link, PeerProcesses};
 
 /// Interval between calls to [`LocalMember::tick`], and between the rounds of a server without a cluster.
 pub const MEMBER_TICK: Duration = Duration::from_millis(200);
@@ -78,7 +78,7 @@ pub enum MemberEffect {
     Join(ServerRow, Box<Join>),
     /// Keep connections open to this server of the same cluster, at the address in its record.
     Connect(ServerRow),
-    /// This process is a copy of a running server. Close all connections, and serve nothing.
+    /// This process is a clone of a running server. Close all connections, and serve nothing.
     Halt,
     /// No server responded in this many rounds, which is the configured limit. Exit.
     GiveUp(u32),
@@ -105,10 +105,10 @@ pub struct LocalMember {
     /// Whether this server is leaving the cluster, and so must not rejoin it.
     is_leaving: bool,
     has_had_leader: bool,
-    /// The address of the original, if this process is a copy.
+    /// The address of the original, if this process is a clone.
     original: Option<String>,
-    copy: Option<KnownCopy>,
-    /// The address of a possible duplicate whose resolution was deferred after a stall, and the deadline for retries.
+    known_clone: Option<KnownClone>,
+    /// The address of a possible clone whose resolution was deferred after a stall, and the deadline for retries.
     undecided: Option<(String, Duration)>,
     /// The latest obstacle, and when this server last met it.
     obstacle: Option<(JoinObstacle, Duration)>,
@@ -175,14 +175,14 @@ impl LocalMember {
         self.record.as_ref().filter(|record| record.is_complete)
     }
 
-    /// Returns the address of the running server of which this process is a copy.
+    /// Returns the address of the running server of which this process is a clone.
     pub fn original(&self) -> Option<&str> {
         self.original.as_deref()
     }
 
-    /// Returns the address of a running copy of this server.
-    pub fn copy_address(&self, now: Duration) -> Option<&str> {
-        self.running_copy(now).map(|copy| &*copy.address)
+    /// Returns the address of a running clone of this server.
+    pub fn clone_address(&self, now: Duration) -> Option<&str> {
+        self.running_clone(now).map(|clone| &*clone.address)
     }
 
     /// Returns the obstacle that has recently kept this server from bootstrapping or joining a cluster.
@@ -218,7 +218,7 @@ impl LocalMember {
         server: ServerRow,
         carries_raft: bool,
         context: MemberContext<'_>,
-    ) -> Result<(), DuplicateProcess> {
+    ) -> Result<(), ClonedProcess> {
         if self.peers.admit(process_id, &server, carries_raft, context)? {
             self.effects.push(MemberEffect::Connect(server));
         }
@@ -290,12 +290,12 @@ impl LocalMember {
             leader: context.leader.map_or(0, |leader| leader.0),
             is_invitation,
             uptime_ms: millis(context.now),
-            is_duplicate: self.original.is_some(),
+            is_clone: self.original.is_some(),
             has_had_leader: self.has_had_leader || context.leader.is_some(),
             has_quorum: self.has_quorum(context),
             was_stalled: self.peers.was_stalled(context.now),
             has_had_peers: context.membership.has_had_several_members(),
-            duplicate_incarnation: self.running_copy(context.now).map(|copy| copy.incarnation),
+            clone_incarnation: self.running_clone(context.now).map(|clone| clone.incarnation),
             incarnation: self.incarnation,
             is_founder_invitation: false,
         }
@@ -304,7 +304,7 @@ impl LocalMember {
     /// Handles another server's greeting, and returns the response.
     pub fn handle_hello(&mut self, hello: &Hello, context: MemberContext<'_>) -> Hello {
         if self.has_own_raft_id(hello) {
-            self.resolve_duplicate(hello, false, context);
+            self.resolve_clone(hello, false, context);
         } else {
             // A server with `bootstrap_expect` belongs to a group that forms its own cluster.
             let is_invited = hello.is_invitation || hello.is_founder_invitation && self.settings.expect == 0;
@@ -342,7 +342,7 @@ impl LocalMember {
             }
         }
         match result {
-            Ok(Some(hello)) if self.has_own_raft_id(&hello) => self.resolve_duplicate(&hello, true, context),
+            Ok(Some(hello)) if self.has_own_raft_id(&hello) => self.resolve_clone(&hello, true, context),
             Ok(Some(hello)) => self.learn(&hello, true, context),
             Ok(None) => {}
             Err(error) => self.log_problem(&format!("{address}: {error}"), context),
@@ -453,11 +453,11 @@ impl LocalMember {
         if is_searching || self.is_inviting(context) {
             addresses.extend(self.join_addresses.iter().flatten().cloned());
         }
-        // The copy may not know the decision yet.
-        addresses.extend(self.copy_address(context.now).map(str::to_owned));
+        // The clone may not know the decision yet.
+        addresses.extend(self.clone_address(context.now).map(str::to_owned));
         self.undecided.take_if(|(_, until)| context.now >= *until);
         addresses.extend(self.undecided.iter().map(|(address, _)| address.clone()));
-        // A copy greets only the original, which reports it for as long as it runs.
+        // A clone greets only the original, which reports it for as long as it runs.
         self.add_contacts(self.original.clone().map_or(addresses, |original| vec![original]));
         let interval = match self.cluster() {
             None => MEMBER_TICK,
@@ -473,7 +473,7 @@ impl LocalMember {
         let Some(server) = hello
             .server
             .as_ref()
-            .filter(|_| self.original.is_none() && !hello.is_duplicate)
+            .filter(|_| self.original.is_none() && !hello.is_clone)
         else {
             return;
         };
@@ -506,8 +506,8 @@ impl LocalMember {
             });
             self.add_contacts([address(server)]);
         }
-        // Another address for this server's own Raft ID may lead to a duplicate. A new server greets no member but the leader:
-        // a stranger at a dead member's address would take it for a peer, and follow it into this cluster.
+        // Another address for this server's own Raft ID may lead to a clone. A new server greets no member but the leader: a
+        // stranger at a dead member's address would take it for a peer, and follow it into this cluster.
         let (me, is_searching) = (self.me.raft_id, Self::is_searching(context));
         let needs_all = is_same_cluster || theirs.is_none();
         let others = hello.servers.iter().filter(|other| {

@@ -606,7 +606,7 @@ fn sleeping_follower_waits_the_full_timeout_after_each_heartbeat() {
     let heartbeat = pair.leader().next_deadline().unwrap();
     pair.sleep_and_step(&[0, 1], heartbeat);
 
-    // The follower hears no more, and its election timeout is 29 ticks.
+    // From here on, no message reaches the follower. Its election timeout is 29 ticks.
     pair.should_hold = |_| true;
     pair.sleep_and_step(&[1], heartbeat + 28 * TICK);
     assert!(pair.follower_has_leader());

@@ -75,10 +75,6 @@ pub(crate) struct ApiState {
 
 impl ApiState {
     /// Creates the shared state. `routes` holds the metric labels of all routes, indexed by route number.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the writer pool cannot spawn its threads.
     pub(crate) fn new(
         node: Node,
         agent: Agent,
@@ -152,9 +148,9 @@ impl ApiState {
         }
     }
 
-    /// Returns the default token to attach to forwarded requests that have none. The servers may require it
-    /// even if the agent has ACLs disabled. As in Consul, such an agent does not use it for the ACL endpoints, which
-    /// would reveal its secret.
+    /// Returns the default token to attach to forwarded requests that have none. The servers may require it even if the
+    /// agent has ACLs disabled. As in Consul, an agent with ACLs disabled does not attach it to ACL requests, because
+    /// `/v1/acl/token/self` would show its secret to any client.
     pub(crate) fn default_token_to_forward(&self, path: &str) -> Option<String> {
         let secret = Some(self.agent.default_token());
         let is_acl_endpoint = || {

@@ -66,10 +66,6 @@ struct Batch {
 
 impl Audit {
     /// Starts the audit log thread.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the thread cannot be spawned.
     pub fn start(settings: AuditSettings) -> io::Result<Self> {
         let AuditSettings {
             write,

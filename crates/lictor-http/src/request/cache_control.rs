@@ -6,8 +6,8 @@ use hyper::header::HeaderName;
 
 /// Response header that marks a response from a cache.
 pub(crate) const X_CACHE: HeaderName = HeaderName::from_static("x-cache");
-/// Header with which a server allows a client agent to repeat a response during an outage. Its value is the Unix time in
-/// nanoseconds at which the request's token expires, or `u64::MAX`.
+/// Response header with which a server allows a client agent to cache the response and serve it during an outage. Its
+/// value is the Unix time in nanoseconds at which the request's token expires, or `u64::MAX`.
 pub(crate) const X_CACHE_UNTIL_NS: HeaderName = HeaderName::from_static("x-lictor-cache-until-ns");
 
 /// The limits that a client sets on the age of a cached response.

@@ -99,7 +99,7 @@ pub(crate) struct ParsedHeaders {
     pub(crate) enterprise: EnterpriseHeaders,
     /// Whether the `Cache-Control` header is malformed.
     pub(crate) bad_cache_control: bool,
-    /// The highest age that `Cache-Control` accepts, at least 1, or 0 if it sets no limit.
+    /// The highest age of a cached response that `Cache-Control` accepts, raised to at least 1 ms. 0 means no limit.
     pub(crate) age_max_ms: u32,
     /// Whether a `Content-Type` header is present.
     pub(crate) content_type: bool,
@@ -141,11 +141,11 @@ pub(crate) struct StreamRead {
 /// The parts of a request that matter only if it travels between agents.
 #[derive(Debug, Default)]
 struct Forwarding {
-    /// The value of the forwarding agent's [`X_BASE`].
+    /// The ID of the list that the forwarding agent has cached, from [`X_BASE`]. The response may be a delta against that list.
     base: Option<Uuid>,
-    /// The limits that another datacenter has sent.
+    /// The size limits of the datacenter that has forwarded the request.
     size_limits: Option<SizeLimits>,
-    /// The token of a request that an agent with ACLs disabled sends on. The receivers may still require it.
+    /// The request's token, if this agent has ACLs disabled but may forward the request to servers that have them enabled.
     unchecked_secret: Option<String>,
 }
 
@@ -175,7 +175,8 @@ pub(crate) struct RequestContext {
     target: Arc<[u8]>,
     authz: RequestAuthorizer,
     body: Option<UnreadBody>,
-    /// The body in place of `body`, if the request may have to be passed to the leader. Boxed to keep reads small.
+    /// Replaces `body` if the request may have to be forwarded to the leader later: the declared length, and a body
+    /// that can be read twice. Boxed to keep reads small.
     replay: Option<Box<(Option<u64>, ReplayBody)>>,
     pub(crate) caller: Caller,
     /// Whether a client agent has set [`X_ABOVE_RPC_RATE`].
@@ -207,7 +208,8 @@ impl RequestContext {
             _ => RequestAuthorizer::new(&api.acl, secret),
         };
         let is_client = api.node.is_client();
-        // The failover of a prepared query has addresses.
+        // Keep the token if the handler may send the request elsewhere. On a server, `has_addresses` covers the
+        // execution of a prepared query, which may fail over to another datacenter.
         let may_send_on = if is_client {
             verb != Verb::Get
         } else {
@@ -616,8 +618,8 @@ impl RequestContext {
         .unwrap_or_else(|| SizeLimits::of(&self.api.limits))
     }
 
-    /// Returns whether results from `datacenter` get their WAN addresses, because the client's agent is in another one and has
-    /// `translate_wan_addrs` set.
+    /// Returns whether to report WAN addresses for results from `datacenter`. That is so if the API client's agent is
+    /// in a different datacenter, and has `translate_wan_addrs` set.
     pub(crate) fn translates_addresses_of(&self, datacenter: &str) -> bool {
         (self.query().non_empty(TRANSLATE_PARAM)).is_some_and(|asked| asked != datacenter)
     }

@@ -24,10 +24,10 @@ use crate::request::limits::Limits;
 use crate::request::query_string::Query;
 use crate::response::quota::Quota;
 
-/// The parameter with which an agent that has `translate_wan_addrs` set names its own datacenter. As a parameter, it is part
-/// of the key of every cache.
+/// An agent with `translate_wan_addrs` adds this query parameter, with the name of its own datacenter. It is not a
+/// header, because caches are keyed by the query, and must keep translated and untranslated responses apart.
 pub(crate) const TRANSLATE_PARAM: &str = "lictor-translate-for";
-/// The origin's `kv_max_value_size` and `txn_max_req_len` in bytes, separated by a dot.
+/// Header with the `kv_max_value_size` and `txn_max_req_len` of the forwarding datacenter, in bytes and separated by a dot.
 pub(crate) const X_SIZE_LIMITS: HeaderName = HeaderName::from_static("x-lictor-size-limits");
 /// Maximum size of a response that [`send_to_all`] reads.
 const RESPONSE_MAX_BYTES: usize = 1 << 20;
@@ -40,7 +40,7 @@ pub(crate) struct Pool {
     /// The forwarded requests in flight, by request class and token.
     pub(crate) quotas: [Quota; RequestClass::ALL.len()],
     pub(crate) metrics: Arc<ProxyMetrics>,
-    /// The destination, unless it is a client agent's upstream server.
+    /// The other datacenter that this pool connects to. `None` for a client agent's pool to its upstream server.
     pub(crate) datacenter: Option<Arc<RemoteDatacenter>>,
     pub(crate) requests: Counter,
     /// Number of requests that got no response from the destination.
@@ -193,8 +193,8 @@ pub(crate) async fn send_to_all(node: &NodeReader, request: Request<Bytes>) -> V
         if let Some(reason) = datacenter.outage() {
             return (name, Err(reason));
         }
-        // The handshake decides whether a connection may carry keys. A pooled one may date from before the datacenters got the
-        // same key, and would be refused for as long as other requests keep it open.
+        // Use a new connection. A connection may carry keyring requests only if both sides had the same cluster key at
+        // its handshake. A pooled one may date from before that, and other requests can keep it open indefinitely.
         let proxy = Proxy::new(Destination::datacenter(datacenter), Arc::default());
         (
             name,
@@ -204,7 +204,7 @@ pub(crate) async fn send_to_all(node: &NodeReader, request: Request<Bytes>) -> V
     join_all(responses.collect::<Vec<_>>()).await
 }
 
-/// Sends a read, or else an idempotent write with this body.
+/// Sends `request` as a read if `body` is `None`, or else as an idempotent write.
 async fn send(proxy: &Proxy, request: &ForwardedRequest, body: Option<Bytes>) -> Result<Bytes, String> {
     let response = match body {
         None => proxy.read(RequestClass::Small, request, None).await,
@@ -239,7 +239,7 @@ impl SizeLimits {
         }
     }
 
-    /// Parses [`X_SIZE_LIMITS`]. Another datacenter cannot exceed the limits that the configuration allows.
+    /// Parses [`X_SIZE_LIMITS`]. The values are capped at the highest limit that any configuration may set.
     pub(crate) fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let (value, txn) = headers.get(X_SIZE_LIMITS)?.to_str().ok()?.split_once('.')?;
         Some(Self {

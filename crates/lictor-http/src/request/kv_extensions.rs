@@ -183,7 +183,8 @@ impl<'a> KvExtensions<'a> {
     }
 }
 
-/// Returns the error for `?import` and `?export` of release 0.1.0. If they were ignored, an import would be stored as one value.
+/// Returns the error for `?import` and `?export`, which release 0.1.0 supported. If `?import` were ignored, a whole
+/// export would be stored as the value of one key.
 pub(crate) fn removed_param(name: &str) -> ApiError {
     ApiError::bad_request(format!(
         "Unsupported parameter: ?{name} has been removed; use `lictor kv {name}` or `lictor kv sync`\n"

@@ -1,9 +1,9 @@
 //! Positions: the points from which a client resumes a watch.
 //!
-//! An index identifies a state only within one *history*. A new history begins when a cluster is created or
-//! recovered, and when a snapshot is restored. A [`Position`] names both, so a server can tell whether the
-//! client's copy of the data is an earlier version of its own. A client that may not read everything sees
-//! a history of its own, which also ends when more or fewer rows become readable.
+//! An index identifies a state only within one *history*. A new history begins when a cluster is created or recovered,
+//! and when a snapshot is restored. A [`Position`] names both, so a server can tell whether the client's cached data is
+//! an earlier version of its own. A client that may not read everything sees a history of its own, which also ends when
+//! more or fewer rows become readable.
 
 use std::fmt;
 use std::num::NonZeroU64;

@@ -19,15 +19,17 @@ use crate::response::error::ApiError;
 use crate::response::quota::CallerId;
 use crate::response::reply::Reply;
 
-/// Marks a request that a secondary has passed on. Two datacenters that name each other as the primary would pass it on forever.
+/// Marks a request that a secondary has forwarded to its primary. If two datacenters name each other as the primary,
+/// they would otherwise forward the request back and forth forever.
 const PASSED_ON_PARAM: &str = "lictor-for-primary";
-/// Maximum size of the primary's response. JSON can make a policy's rules six times longer.
+/// Maximum size of the primary's response. JSON escapes can make a policy's rules six times longer.
 const RESPONSE_MAX_BYTES: usize = 8 << 20;
 
 /// Proof that the primary datacenter gives a request's token `acl:write`.
 pub(crate) struct PrimaryApproval(());
 
-/// Executes a write of a policy, a role or a global token in the datacenter `primary`. Waits until this server has its copy.
+/// Executes a write of a policy, a role or a global token in the datacenter `primary`. Waits until the change has been
+/// replicated to this server.
 ///
 /// # Errors
 ///
@@ -41,13 +43,13 @@ pub(crate) async fn write(ctx: &RequestContext, primary: &str, body: Bytes) -> R
         let text = format!("datacenter {own} is itself a secondary of {primary}; check primary_datacenter");
         return Err(ApiError::internal(text));
     }
-    // A repeat may have deleted its own token.
+    // Skip the token check on a retry. The write may delete the caller's own token, and its first attempt may have succeeded.
     if !RequestWrite::is_repeat() {
         ctx.authz().check_token()?;
     }
     let pool = pool(ctx, primary)?;
     if node.acl_replication_status().await?.error.is_some()
-        && let Err(reason) = check_copied(node.wait_for_acl_copy().await?)
+        && let Err(reason) = check_replicated(node.wait_for_acl_replication().await?)
     {
         return Err(ApiError::internal(format!(
             "the write was not sent to the primary datacenter, because it would not take effect here: {reason}. To write there \
@@ -83,10 +85,13 @@ pub(crate) async fn write(ctx: &RequestContext, primary: &str, body: Bytes) -> R
         Err(ForwardError::OutcomeUnknown(reason.to_owned()))
     });
     let body = to_result(response)?;
-    let status = node.wait_for_acl_copy().await.map_err(|error| error.to_string());
-    status.and_then(check_copied).map_err(|reason| {
+    let status = node
+        .wait_for_acl_replication()
+        .await
+        .map_err(|error| error.to_string());
+    status.and_then(check_replicated).map_err(|reason| {
         ApiError::internal(format!(
-            "the write was applied in the primary datacenter {primary}, but has not been copied here yet: {reason}"
+            "the write was applied in the primary datacenter {primary}, but has not been replicated here yet: {reason}"
         ))
     })?;
     Ok(Reply::json_verbatim(body))
@@ -105,17 +110,17 @@ pub(crate) async fn approve(ctx: &RequestContext, primary: &str) -> Result<Prima
         return Ok(PrimaryApproval(()));
     }
     Err(ApiError::forbidden(format!(
-        "Permission denied: until ACLs have been copied, this needs the agent recovery token, or a token with permission \
+        "Permission denied: until ACLs have been replicated, this needs the agent recovery token, or a token with permission \
          'acl:write' in the primary datacenter {primary}"
     )))
 }
 
-/// Returns the reason why a wait for a copy has ended without one.
-pub(crate) fn check_copied(status: AclReplicationStatus) -> Result<(), String> {
-    match (status.copied_at, status.error) {
+/// Checks the status that a wait for ACL replication has returned. Returns the reason if replication has not caught up.
+pub(crate) fn check_replicated(status: AclReplicationStatus) -> Result<(), String> {
+    match (status.replicated_at, status.error) {
         (Some(_), _) => Ok(()),
         (None, Some(error)) => Err(error.message),
-        (None, None) => Err("the copy is still in progress".to_owned()),
+        (None, None) => Err("replication is still in progress".to_owned()),
     }
 }
 
@@ -144,7 +149,8 @@ async fn send(
     body: Bytes,
     write: OutgoingWrite,
 ) -> Result<(StatusCode, Bytes), ForwardError> {
-    // Anyone can make up secrets, so those that this datacenter does not know share the capacity of anonymous requests.
+    // Each token has its own share of the forwarding capacity. A client could make up secrets to get more shares, so
+    // all secrets that this datacenter does not know count as the anonymous token.
     let secret = ctx.authz().checked_token().map_or("", |_| ctx.authz().secret());
     let (class, caller) = (RequestClass::Large, CallerId::of(secret.as_bytes()));
     let charge = pool.quotas[class as usize].try_charge(Some(caller), 1, pool.proxy.capacity(class));
@@ -176,7 +182,7 @@ async fn send(
 fn to_result(response: Result<(StatusCode, Bytes), ForwardError>) -> Result<Bytes, ApiError> {
     match response {
         Ok((StatusCode::OK, body)) => Ok(body),
-        // A client agent would conclude from a 503 that this server is shutting down.
+        // Turn the primary's 503 into a 500. A client agent would take a 503 to mean that this server is shutting down.
         Ok((StatusCode::SERVICE_UNAVAILABLE, body)) => {
             Err(ApiError::internal(String::from_utf8_lossy(&body).into_owned()))
         }

@@ -100,7 +100,8 @@ impl<'a> Query<'a> {
             if rest.is_empty() {
                 return None;
             }
-            // Each of a request's many lookups skips over all values, so they are searched with `memchr`. Names are too short.
+            // A request scans its query once for each parameter that it looks up. Values can be long, so their end is
+            // found with `memchr` below. Names are short, so a plain loop is faster for them.
             let (name, after) = rest.split_at(
                 rest.iter()
                     .position(|b| matches!(b, b'=' | b'&'))
@@ -118,7 +119,8 @@ impl<'a> Query<'a> {
 }
 
 fn is_name(key: &[u8], name: &[u8]) -> bool {
-    // An escape is longer than the byte that it stands for. No parameter's name has a space.
+    // Decode `key` only if it could be a percent-encoded `name`: it must be longer, and contain `%`. A `+` would decode
+    // to a space, which no parameter name has.
     key == name || (key.len() > name.len() && key.contains(&b'%') && *unescape(key) == *name)
 }
 

@@ -76,7 +76,8 @@ impl RequestLimits {
         self.mode != RequestMode::Disabled || self.rpc_rate.is_some()
     }
 
-    /// Returns whether `read_rate` or `write_rate` applies. Permissive mode counts, because it predicts what would be rejected.
+    /// Returns whether `read_rate` or `write_rate` is in effect. The permissive mode counts too: it must see the same
+    /// requests as the enforcing mode, in order to report which ones that mode would reject.
     pub(crate) fn limits_server(&self) -> bool {
         self.mode != RequestMode::Disabled && self.read_rate.or(self.write_rate).is_some()
     }
@@ -84,10 +85,6 @@ impl RequestLimits {
 
 impl RateLimiter {
     /// Applies `rpc_rate` to a request from one of this agent's API clients.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`rpc_rate_exceeded`].
     pub(crate) fn admit_rpc(&self, limits: &RequestLimits) -> Result<(), ApiError> {
         let burst = limits.rpc_max_burst.into();
         if limits

@@ -21,9 +21,9 @@ pub(crate) struct ReadOptions {
     /// The `?position` parameter, or else `?index`.
     pub(crate) cursor: Cursor,
     pub(crate) wait: Duration,
-    /// The bound of a stale read, or 0 for none.
+    /// The highest staleness that a stale read accepts, or 0 for no limit.
     pub(crate) max_stale_ms: u32,
-    /// Whether only `?cached` makes the read stale.
+    /// Whether the read is stale only because of `?cached`, and has not asked for `?stale`.
     is_cached: bool,
 }
 
@@ -32,13 +32,13 @@ impl ReadOptions {
     pub(crate) fn effective_consistency(self) -> &'static str {
         match self.consistency {
             Consistency::Stale if !self.is_cached => "stale",
-            // Consul reports the requested mode, although it fills its cache with stale reads.
+            // For `?cached`, Consul reports the mode that the client has requested, although it fills its cache with stale reads.
             Consistency::Stale | Consistency::Default => "leader",
             Consistency::Consistent => "consistent",
         }
     }
 
-    /// Returns whether this is a stale read that does not accept the state of a server with this `contact`.
+    /// Returns whether this is a stale read whose limit is exceeded, given the server's last `contact` with the leader.
     pub(crate) fn is_too_stale(self, contact: ReadMeta) -> bool {
         self.consistency == Consistency::Stale
             && self.max_stale_ms != 0

@@ -96,7 +96,7 @@ pub(crate) struct Lookup<'a> {
 pub(crate) struct ResponseCache {
     /// The lock is not held while a response is rendered.
     queries: Arc<Mutex<Queries>>,
-    /// The memory of all renderings. A client agent counts its copies of lists here.
+    /// The memory of all renderings. A client agent counts its cached lists here.
     pub(crate) memory: Quota,
     rendered: Counter,
     shared: Counter,

@@ -38,8 +38,9 @@ pub(crate) struct Route {
     /// The members of [`WRITE_PARAMS`] that this route supports, each with a method.
     pub(crate) write_params: &'static [(Verb, &'static str)],
     pub(crate) repeat: Repeat,
-    /// The response to a successful write with this method, if the write can remove the object or the token that its own
-    /// repeat would be checked against.
+    /// For a write that can delete its own target or token: the method, and the response to a success. If the response
+    /// to such a write is lost, the retry fails because the target or token is gone. If the first attempt is known to
+    /// have succeeded, the server sends this response instead of the error.
     pub(crate) removal_reply: Option<(Verb, fn() -> Reply)>,
     pub(crate) max_stale: MaxStale,
     /// Whether `translate_wan_addrs` applies to the results of a read.
@@ -78,14 +79,15 @@ pub(crate) enum RunsOn {
     KeyHolder,
 }
 
-/// The datacenter that executes a request.
+/// Determines which datacenter executes a route's requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Datacenter {
-    /// That of the agent that the API client contacted, whatever `?dc` says. Another datacenter cannot use the route.
+    /// The datacenter of the agent that the API client has contacted. `?dc` is ignored, and other datacenters cannot
+    /// use the route.
     Own,
-    /// The one that `?dc` names.
+    /// The datacenter that `?dc` names.
     Named,
-    /// The one that `Datacenter` in the JSON body names, or else the one that `?dc` names.
+    /// The datacenter that `Datacenter` in the JSON body names, or else the one that `?dc` names.
     InBody,
     /// Like `Own`, but the handler also sends the request to the other datacenters, which do not send it on.
     All,
@@ -150,24 +152,25 @@ pub(crate) enum Rate {
     ExceptLocks(fn(Verb, Query<'_>) -> bool),
 }
 
-/// A client agent's reaction to a lost response to a write.
+/// What a client agent does when it has forwarded a write and the response is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Repeat {
-    /// It reports an unknown outcome.
+    /// The agent reports an unknown outcome.
     Never,
-    /// It repeats the write under its identity. The handler's only effect must be one command, and it must take the IDs
-    /// that it generates from [`RequestWrite::generate_id`](lictor_node::RequestWrite::generate_id).
+    /// The agent retries the write with the same idempotency key, so that it is applied once. The handler's only effect
+    /// must be one command, and it must take the IDs that it generates from
+    /// [`RequestWrite::generate_id`](lictor_node::RequestWrite::generate_id).
     Once,
-    /// It repeats the request, which may take effect any number of times.
+    /// The agent retries the request, which does no harm if it takes effect several times.
     Freely,
 }
 
 /// The effect of `?max_stale` on a route's reads, as in Consul.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MaxStale {
-    /// The parameter allows a stale read of any age.
+    /// `?max_stale` allows a stale read, but its duration is ignored.
     Unbounded,
-    /// Older data causes a default read.
+    /// If the server's data is older than `?max_stale`, the read uses the default consistency mode instead.
     Bounded,
     /// Like `Bounded`, and `discovery_max_stale` is the default of the parameter.
     Discovery,
@@ -186,8 +189,8 @@ pub(crate) enum BodyKind {
 /// The parameters with which a KV request addresses all keys that have a prefix.
 pub(crate) const LIST_PARAMS: [&str; 3] = ["recurse", "keys", "deleted"];
 
-/// Lictor's parameters that change the effect of a write. If a route ignored one, a key that was meant to expire would be
-/// permanent, or a client that meant to wait for a lock would not.
+/// Lictor's parameters that change the effect of a write. A route that does not support one must reject it. If it were
+/// ignored, a key that was meant to expire would be permanent, or a client that meant to wait for a lock would not wait.
 pub(crate) const WRITE_PARAMS: [&str; 3] = ["ttl", "queue", "purge"];
 /// Lictor's parameters that select the keys or versions of a read. If a write ignored one, `DELETE ?recurse&match=*.tmp`
 /// would delete all keys under its prefix.
@@ -220,8 +223,8 @@ impl Route {
         allow
     }
 
-    /// Rejects a write that has one of [`WRITE_PARAMS`] that the route does not support, or that may reach keys and has one
-    /// of [`KV_READ_PARAMS`].
+    /// Rejects a write with a parameter that the route would ignore: an unsupported one of [`WRITE_PARAMS`], or, on a
+    /// route that can write keys, one of [`KV_READ_PARAMS`].
     ///
     /// # Errors
     ///
@@ -244,7 +247,7 @@ impl Route {
         })
     }
 
-    /// Returns the error for a parameter that would change the result if this route supported it.
+    /// Returns the 400 error for a parameter that this route does not support, and must not silently ignore.
     pub(crate) fn unsupported(&self, verb: Verb, name: &str) -> ApiError {
         let (verb, path) = (verb.name(), self.path);
         ApiError::bad_request(format!(

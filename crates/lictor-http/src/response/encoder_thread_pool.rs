@@ -43,10 +43,6 @@ pub(crate) struct StreamingLoad {
 
 impl WriterPool {
     /// Starts the pool with one thread per CPU. `node` repairs the corrupt values that responses need.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a thread cannot be spawned.
     pub(crate) fn start(node: Option<lictor_node::NodeReader>) -> io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(thread::available_parallelism().map_or(1, NonZero::get))

@@ -19,7 +19,7 @@ pub(crate) struct ApiError {
     meta: Option<QueryHeaders>,
     /// The limit or setting that refused the request, for the log.
     limit: Option<&'static str>,
-    /// Whether the cause is this server's, so that another server may succeed: it has no leader, or is shutting down.
+    /// Whether another server might serve the request, because this one has no leader or is shutting down.
     is_unavailable: bool,
 }
 

@@ -142,7 +142,7 @@ pub(crate) struct Reply {
     cause: Cause,
 }
 
-/// The event that a reply reports, where that changes how it is sent.
+/// Marks the replies that need special handling when they are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cause {
     Other,
@@ -166,7 +166,7 @@ impl Reply {
         }
     }
 
-    /// Marks an error whose cause is this server's: it has no leader, or is shutting down.
+    /// Marks an error that another server might not have: this one has no leader, or is shutting down.
     pub(crate) fn unavailable(mut self) -> Self {
         self.cause = Cause::Unavailable;
         self
@@ -232,10 +232,6 @@ impl Reply {
 
     /// Reads the value that the reply is waiting for, and continues to encode the body. A list may then wait for
     /// another value.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`ValueReader::read`].
     pub(crate) async fn read_next_value(mut self, values: &ValueReader) -> Result<Self, ValueError> {
         match &self.payload {
             Payload::Unread(unread) => {

@@ -23,11 +23,13 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 const IN_FLIGHT_MAX_BYTES: u32 = 64 * 1024 * 1024;
 /// Maximum number of concurrent reads, and so of blocking threads.
 const READS_MAX: usize = 32;
-/// The least size that a value counts for. It bounds the queue, also if the requests are cancelled while the disk stalls.
+/// Each queued read counts as at least this size against [`IN_FLIGHT_MAX_BYTES`]. That bounds the length of the queue
+/// while the disk stalls, even if clients keep cancelling their requests and sending new ones.
 const WEIGHT_MIN_BYTES: u32 = 16 * 1024;
 /// A read that takes longer has probably waited for the disk.
 const FAST_READ_MAX: Duration = Duration::from_micros(250);
-/// The number of slow reads in a row after which each read gets its own thread at once. A single one may have been preempted.
+/// After this many slow reads in a row, each new read gets its own thread at once. One slow read is not enough, because
+/// its thread may only have been preempted.
 const SLOW_READS_MIN: u8 = 3;
 /// The time after which a read that is still queued gets its own thread. The read before it may have stalled.
 const QUEUE_TIME_MAX: Duration = Duration::from_millis(1);
@@ -58,7 +60,7 @@ struct ReadQueue {
 struct QueuedRead {
     row: KvRow,
     cache: CachePolicy,
-    /// The read owns the permit, because it keeps running if the request is cancelled.
+    /// The read's share of the memory limit. The read owns it, because the read keeps running if the request is cancelled.
     permit: OwnedSemaphorePermit,
     result: oneshot::Sender<(Result<Bytes, ValueError>, OwnedSemaphorePermit)>,
 }
@@ -196,7 +198,7 @@ fn drain(shared: &Mutex<ReadQueue>) {
         let started = Instant::now();
         let read = (!result.is_closed()).then(|| row.value().read(cache).map(ValueBytes::into_bytes));
         let was_slow = started.elapsed() > FAST_READ_MAX;
-        // The request may have been cancelled meanwhile.
+        // Sending fails if the request was cancelled during the read, which is harmless.
         drop((read.map(|read| result.send((read, permit))), row));
         queue = shared.lock();
         queue.slow_reads = if was_slow {

@@ -70,7 +70,8 @@ async fn body(ctx: &mut RequestContext, kind: &str) -> Result<Object, ApiError> 
 
 fn parse_body(body: &[u8], kind: &str) -> Result<Object, ApiError> {
     let value = go_json::parse(body).map_err(|cause| decode_error(kind, &cause))?;
-    // Without this check, a policy that was meant for one namespace would apply to the whole cluster.
+    // Reject a body that names a namespace or a partition. If the field were ignored, a policy that was meant for one
+    // namespace would apply to the whole cluster.
     for (name, value) in value.as_object().into_iter().flatten() {
         let feature = ["Namespace", "Partition"]
             .into_iter()
@@ -122,7 +123,7 @@ async fn delete(ctx: &RequestContext, permit: &Permit, row: acl_delete::Row) -> 
         permit,
         Command::AclDelete(AclDelete {
             row: Some(row),
-            keeps_acl_copies: false,
+            keeps_replicated_acls: false,
         }),
     )
     .await

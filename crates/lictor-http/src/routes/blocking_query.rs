@@ -205,7 +205,8 @@ pub(crate) async fn read(
     Box::pin(respond(ctx, view, due)).await
 }
 
-/// Responds with a default read, because the server has lost contact with the leader while a query with `?max_stale` waited.
+/// Responds after a read barrier, as in the default consistency mode. This is for a query with `?max_stale` whose
+/// server has lost contact with the leader during the wait, so that its state is now too stale.
 async fn respond_after_barrier(
     ctx: &RequestContext,
     view: &impl View,
@@ -287,8 +288,9 @@ async fn block(
     }
 }
 
-/// Delays the news that a lock is free, unless this is the key's oldest query. The client of that one then acquires the lock
-/// without competition, and this query returns the new holder. Returns the latest state after at most 5 ms.
+/// Avoids a thundering herd when a lock is released. The oldest query on the key responds at once, and all others wait
+/// here for up to 5 ms. The oldest query's client can thus acquire the lock without competition, and the other queries
+/// return the new holder. Returns the latest state.
 async fn yield_to_oldest(
     ctx: &RequestContext,
     options: &ReadOptions,
@@ -299,7 +301,7 @@ async fn yield_to_oldest(
     let (watches, mut deadline) = (ctx.api.node.watches(), None);
     while seen.is_released(view, &due.state)
         && let Some(until) = watches.yield_to_oldest(&wait.waiter, view.changed_at(&due.state), Instant::now())
-        // A further release does not extend the delay.
+        // Keep the first deadline, even if the lock is acquired and released again meanwhile.
         && (Instant::now()..(ctx.arrived + options.wait).into_std()).contains(deadline.get_or_insert(until))
     {
         wait.waiter.changed().await;
@@ -387,7 +389,8 @@ fn with_headers(
     let page_end = next.and_then(|next| next.to_str().ok()?.parse().ok());
     let index = page_end.unwrap_or_else(|| match view.kind() {
         ViewKind::Consul => view.index(state),
-        // A client that sends this index back must not appear to have missed the restore, or the change of its rules.
+        // Report at least the index of the last snapshot restore, and of the last change to the token's rules. A client that
+        // sent back a lower index would seem to have missed that event, and would get a full response at once every time.
         ViewKind::Rows | ViewKind::Changes => {
             let reset_at = state.restored_at().max(ctx.authz().rules_changed_at());
             view.index(state)
@@ -433,7 +436,7 @@ struct Seen {
     was_missing: bool,
     /// Whether the queried key was locked when the query last went to sleep.
     was_locked: bool,
-    /// Whether the query responds when its token may read more or fewer rows. Consul's queries do not.
+    /// Whether the query also responds when an ACL change alters the rows that its token may read. Consul's queries do not.
     follows_permissions: bool,
 }
 
@@ -556,7 +559,7 @@ impl Wait {
             Topic::Row(WatchScope::AclPolicies, b""),
         ];
         let wait = Self::register(ctx, duration, &[topics, &rules].concat())?;
-        // The rules may have changed between the resolution of the token and the registration.
+        // Resolve the token again. Its rules may have changed just before the registration, which would not wake the query.
         ctx.authz().refresh()?;
         Ok(wait)
     }

@@ -40,8 +40,9 @@ pub(crate) async fn datacenters(ctx: RequestContext) -> Result<Reply, ApiError> 
     Ok(with_cache_headers(&ctx, ctx.authz(), reply))
 }
 
-/// Adds the headers of Consul's agent cache if the request has `?cached`. A server's state serves as its cache, so it always
-/// reports a hit. `reader` has filtered the result; it is not the request's authorizer if a prepared query has a token.
+/// Adds the headers of Consul's agent cache if the request has `?cached`. A server's state serves as its cache, so it
+/// always reports a hit. `reader` is the authorizer that has filtered the result. It differs from the request's
+/// authorizer if a prepared query has its own token.
 pub(super) fn with_cache_headers(
     ctx: &RequestContext,
     reader: &RequestAuthorizer,
@@ -302,7 +303,8 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let datacenter = &ctx.api.node.identity().datacenter;
     let mut register = request::register(&body, datacenter)?;
-    // Node names ignore case. In Consul, another spelling is no change of the node, and so needs no permission on it.
+    // Node names are case-insensitive. In Consul, registering a service on `Web-1` when the node is called `web-1` needs no
+    // `node:write`. If the token lacks that permission, keep the stored spelling, so that the request does not change the node.
     if let Some(node) = &mut register.node
         && let Some(existing) = ctx.api.node.view().node(&node.node)
         && existing.node != node.node
@@ -355,7 +357,7 @@ fn authorize_register(ctx: &RequestContext, register: &Register) -> Result<Optio
             .as_ref()
             .filter(|service| service.id == check.service_id);
         let owner = registered.or_else(|| view.service(name, &check.service_id).map(|service| &**service));
-        // The catalog ignores the case of a service ID, but this lookup in Consul does not.
+        // The catalog finds a service ID in any case, but Consul requires a check's `ServiceID` to match exactly.
         let owner = owner.filter(|service| service.id == check.service_id);
         if owner.is_none() && !check.service_id.is_empty() {
             let (service, check) = (&check.service_id, &check.check_id);
@@ -564,10 +566,6 @@ impl ListParams {
     }
 
     /// Serves the list, blocking first if the client passed `?index`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`blocking::read`].
     pub(super) async fn read(
         &self,
         ctx: &RequestContext,

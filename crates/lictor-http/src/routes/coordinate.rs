@@ -91,8 +91,8 @@ fn decode_update(body: Value) -> Result<(String, Value), String> {
     Ok((node, normalized))
 }
 
-/// Handles `GET /v1/coordinate/datacenters`. This server is at the origin. Each server of another datacenter has the measured
-/// round-trip time as its height, so only distances from this datacenter are meaningful.
+/// Handles `GET /v1/coordinate/datacenters`. This server is at the origin of the coordinate system. Each server of another
+/// datacenter has the measured round-trip time as its `Height`, so only distances from this datacenter are meaningful.
 pub(crate) async fn datacenters(ctx: RequestContext) -> Result<Reply, ApiError> {
     let (identity, members) = (ctx.api.node.identity(), ctx.api.node.wan_members());
     // This endpoint needs no permission, so it must not return the coordinate that a client has stored.

@@ -193,7 +193,8 @@ impl EventStream {
                 .handle(self.ctx.for_stream(StreamRead { cursor, wait }));
             let result = tokio::select! {
                 result = read => result,
-                // The leader serves the client's next request.
+                // End the stream if this server starts to lag. The client reconnects, and that request is forwarded to
+                // the leader.
                 () = self.ctx.api.node.lag_signal(), if !is_stale => Err(ReadError::NoLeader.into()),
                 () = self.chunks.closed() => return Err(StreamEnded),
             };
@@ -212,7 +213,7 @@ impl EventStream {
     }
 
     /// Sends one event. `is_full` marks a complete list sent instead of a list of changes; the client must
-    /// then discard its local copy. If the event cannot be completed, it becomes an error event at `previous`.
+    /// then discard its cached data. If the event cannot be completed, it becomes an error event at `previous`.
     async fn send_event(
         &self,
         previous: Cursor,

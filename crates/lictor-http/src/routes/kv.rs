@@ -285,7 +285,8 @@ impl View for KvView<'_> {
     fn sharing(&self, state: &State, is_woken: bool) -> Option<Sharing<'_>> {
         let scope = ReadScope::Keys(self.key);
         match (&self.mode, self.extensions.as_deref()) {
-            // The details of a write and the history depend on other permissions.
+            // Do not share a response with `?explain` or history between requests. Its content depends on more
+            // permissions than `key:read`, so two tokens that may read the same keys can get different responses.
             (_, Some(extensions)) if extensions.explain || extensions.history.is_some() => None,
             (ReadMode::Single { .. }, _) => {
                 let row = state.kv_get(self.key).filter(|_| is_woken)?;

@@ -80,7 +80,7 @@ async fn create(mut ctx: RequestContext) -> Result<Reply, ApiError> {
 async fn update(mut ctx: RequestContext, id: String) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     let request = read_body(&mut ctx).await?;
-    // As in Consul, a denial of the new name precedes the error about a missing query.
+    // Authorize the new name first. As in Consul, a request that is denied and also names a missing query gets the denial.
     ctx.authorize(Resource::Query(&request.name), Access::Write)?;
     let (id, existing) = match parse_id(&id) {
         Ok(new)

@@ -268,7 +268,7 @@ pub(crate) static DEMO_ROUTES: [Route; DEMO_LISTED.len()] = numbered(DEMO_LISTED
 /// An upper bound on the length of a route's path.
 const LONGEST_PREFIX: usize = 64;
 
-/// Requests add no entries, so the hash function need not resist collisions.
+/// The routes by path. Clients cannot add entries, so a fast hash function without collision resistance is safe.
 static TABLE: LazyLock<HashMap<&'static [u8], &'static Route, FxBuildHasher>> = LazyLock::new(|| {
     ROUTES
         .iter()
@@ -469,7 +469,7 @@ impl Route {
         Self { max_stale, ..self }
     }
 
-    /// A filtered list of the catalog or of health checks.
+    /// Marks a service discovery route: ACLs filter its results, and `discovery_max_stale` and `translate_wan_addrs` apply.
     const fn discovery(self) -> Self {
         self.filtered().max_stale(MaxStale::Discovery).addresses()
     }

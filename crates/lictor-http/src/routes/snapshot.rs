@@ -25,7 +25,7 @@ const CHUNKS_MAX: usize = 8;
 pub(crate) async fn serve(ctx: RequestContext) -> Result<Reply, ApiError> {
     // A snapshot contains the secrets of all tokens, so it requires `acl:write`.
     ctx.authorize(Resource::Acl, Access::Write)?;
-    // Only the command line can restore a point in time.
+    // Reject `?at`. A point-in-time restore is done by the command line, and the API would restore the whole snapshot instead.
     ctx.reject_params(&["at"])?;
     if ctx.verb == Verb::Put || !ctx.query().has("log") {
         ctx.reject_params(&["log", "from", "cluster"])?;

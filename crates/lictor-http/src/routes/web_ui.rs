@@ -125,7 +125,7 @@ pub(crate) fn serve(
     headers: &HeaderMap,
 ) -> Option<Reply> {
     let ui_path = home.unwrap_or(DEFAULT_UI_PATH);
-    // Without `?dc`, a link to another datacenter would open this one.
+    // Keep the query in a redirect if it has `?dc`. Otherwise a link to another datacenter would open the UI for this one.
     let with_datacenter = |home: &str| match query.filter(|query| Query::new(query.as_bytes()).has("dc")) {
         Some(query) => format!("{home}?{query}"),
         None => home.to_owned(),

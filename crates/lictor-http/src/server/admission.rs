@@ -10,8 +10,8 @@ use crate::request::route::{Datacenter, Rate, Route, RunsOn};
 use crate::response::error::ApiError;
 use crate::routes::route_table::KV_PATH;
 
-/// Admits a request for the decoded `path`, and returns `verb`. That is `None` if the route does not support the
-/// method, which is reported only for a route that the caller may use.
+/// Applies the route's policy to a request for the decoded `path`, and returns `verb` unchanged. `verb` is `None` if
+/// the route does not support the method. The caller reports that only after this check has passed.
 ///
 /// # Errors
 ///

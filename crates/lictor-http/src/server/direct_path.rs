@@ -1,4 +1,5 @@
-//! Selects the requests that a client agent sends to the leader, and lets its stale reads see its own writes.
+//! Selects the requests that a client agent sends straight to the leader (the *direct path*), instead of to its upstream
+//! server. The upstream server may not have applied such a write yet, so it delays the agent's next stale reads:
 //!
 //! ```text
 //! write ──────────────────────────────> leader      responds with its applied index
@@ -23,21 +24,22 @@ use crate::request::context::Verb;
 use crate::request::query_string::Query;
 use crate::request::route::{Leader, Repeat, Route, RunsOn};
 
-/// Returns whether a request for this datacenter, other than a stale read, should take the direct path.
+/// Returns whether a client agent should send a request straight to the leader. The caller has ruled out stale reads
+/// and requests for other datacenters.
 ///
-/// A write qualifies only if it can be repeated at the upstream server. ACL writes stay there, because the agent resolves tokens
-/// at that server, which must know a new token by the time at which the client uses it.
+/// A write qualifies only if it is safe to retry at the upstream server. ACL writes do not qualify. The agent resolves
+/// tokens at its upstream server, so that server must have applied a new token before the client uses it.
 pub(super) fn is_for_leader(route: &Route, verb: Verb, query: Query<'_>, class: RequestClass) -> bool {
     class == RequestClass::Small
         && route.policy.runs_on == RunsOn::Server
         && matches!(route.policy.leader, Leader::Required | Leader::Authorizes)
         && (verb == Verb::Get || route.repeat != Repeat::Never)
-        // A readiness probe asks about the upstream server.
+        // Readiness probes use `?noforward` to test the upstream server itself, so the leader must not answer them.
         && !query.has("noforward")
 }
 
-/// Handles a request with `handle`. Reports the applied index after a write on the direct path, and delays a stale read until
-/// this server has its agent's last write.
+/// Handles a request with `handle`, and gives a client agent read-your-writes. The response to a write with [`X_APPLIED`]
+/// gets this server's applied index. A stale read with [`X_LAST_WRITE`] first waits briefly for that index.
 pub(super) fn call(
     server: &Arc<Server>,
     mut request: Request<Incoming>,
@@ -51,7 +53,8 @@ pub(super) fn call(
         let (api, response) = (Arc::clone(&server.api), handle(server, request, caller));
         return ResponseFuture::Logged(Box::pin(async move {
             let mut response = response.await;
-            // A former leader that lags has passed the write to its successor, whose index counts.
+            // If this server has lost the leadership and lags, it has forwarded the write to the new leader. The
+            // response then has the new leader's index already, and this server's would be too low.
             (response.headers_mut().entry(X_APPLIED)).or_insert_with(|| api.node.applied_index().0.into());
             response
         }));
@@ -62,7 +65,7 @@ pub(super) fn call(
     };
     let (server, caller) = (Arc::clone(server), caller.clone());
     ResponseFuture::Logged(Box::pin(async move {
-        // The delay is a part of a blocking query's wait.
+        // The time spent waiting for the index counts against a blocking query's `?wait`.
         let waited_ms = number(request.headers(), &X_WAITED_MS).unwrap_or(0);
         let wait = requested_wait(Query::new(request.uri().query().unwrap_or_default().as_bytes()));
         let limit = wait.map(|wait| wait.saturating_sub(Duration::from_millis(waited_ms)));

@@ -1,8 +1,9 @@
-//! Passes the requests of a server that lags to the leader, which serves them like those of a client agent.
+//! Forwards the requests of a server that lags to the leader, which serves them like those of a client agent.
 //!
-//! A server keeps a copy of each request that needs its state to be current. If it starts to lag before the handler has
-//! finished, it abandons the handler and forwards the copy. A write keeps its identity, so it is applied once even if the
-//! handler has sent it already. Stale reads, snapshots and requests with `?noforward` stay with this server.
+//! For each request that needs current state, the server saves what it would need to forward the request. If the server
+//! starts to lag before the handler has finished, it abandons the handler and forwards the request. A write keeps its
+//! identity (its idempotency key), so it is applied once even if the handler has proposed it already. Stale reads,
+//! snapshots and requests with `?noforward` stay with this server.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -39,19 +40,19 @@ use crate::response::body::Body;
 use crate::response::error::ApiError;
 use crate::response::rendering::X_BASE;
 
-/// Maximum length of the node name that another datacenter sends. It is that of a name in a handshake.
+/// Maximum length of the node name in a request from another datacenter. The peer handshake has the same limit.
 const NODE_NAME_MAX_BYTES: usize = 512;
 
-/// A server's means of forwarding requests to its leader.
+/// The connections and limits with which a lagging server forwards requests to its leader.
 pub(crate) struct Diverter {
     pub(super) proxy: Proxy,
     api: Arc<ApiState>,
     bodies: BodyBudget,
-    /// The room for forwarded requests, by request class. Further requests keep waiting for this server.
+    /// Limits the forwarded requests of each class. A request above the limit stays with its handler on this server.
     room: [Arc<Semaphore>; RequestClass::ALL.len()],
 }
 
-/// The copy of a request that this server is executing, and would forward if it lagged.
+/// A request that this server is executing, saved so that it can be forwarded to the leader if this server starts to lag.
 pub(crate) struct Diversion {
     diverter: Arc<Diverter>,
     signal: LagSignal,
@@ -66,10 +67,11 @@ pub(crate) struct Diversion {
 
 struct DivertedWrite {
     body: ReplayBody,
-    /// `None` if the request cannot be repeated, so that it is forwarded only instead of starting its handler.
+    /// The write's idempotency key. `None` if the write is not safe to retry, so it can be forwarded only before its
+    /// handler starts.
     identity: Option<Arc<RequestWrite>>,
     progress: Option<Arc<RequestProgress>>,
-    /// Whether this server's `rpc_rate` applies to the request, and is left to the handler.
+    /// Whether this server's `rpc_rate` applies to the request, but is checked by the handler instead of on admission.
     is_rate_left_to_handler: bool,
 }
 
@@ -89,14 +91,16 @@ impl Diverter {
     pub(super) fn accepts(ctx: &RequestContext) -> bool {
         let (route, query) = (ctx.route, ctx.query());
         let is_stale = || {
-            // With ACLs, even a stale transaction needs a current state for its token.
+            // A transaction with `?stale` counts as a stale read only without ACLs. With ACLs, its token is resolved in
+            // the current state, which a lagging server lacks.
             let may_read =
                 ctx.verb == Verb::Get || route.body == BodyKind::Transaction && !ctx.api.acl.is_enabled();
             may_read
                 && (route.is_cached(ctx.param(), query)
                     || matches!(read_options::consistency(query), Ok(Consistency::Stale)))
         };
-        // A handler that cannot be repeated cannot be abandoned either.
+        // A write that is not safe to retry cannot be forwarded once its handler has started. It qualifies only if this
+        // server lags already.
         let is_repeatable = || ctx.verb == Verb::Get || route.repeat != Repeat::Never;
         route.policy.runs_on == RunsOn::Server
             && route.policy.leader != Leader::Optional
@@ -108,8 +112,8 @@ impl Diverter {
             && (is_repeatable() || ctx.api.node.is_lagging())
     }
 
-    /// Copies a request that [`Self::accepts`]. `identity` is that of its write.
-    pub(super) fn copy(
+    /// Saves a request that [`Self::accepts`], so that it can be forwarded later. `identity` is the idempotency key of a write.
+    pub(super) fn save(
         self: &Arc<Self>,
         ctx: &mut RequestContext,
         parts: &Parts,
@@ -123,7 +127,7 @@ impl Diverter {
                 .checked_sub(ctx.waited())
                 .unwrap_or(request.arrived);
             for name in [X_BASE, X_ABOVE_RPC_RATE, X_SIZE_LIMITS, X_APPLIED] {
-                // The copy must not keep hyper's buffer allocated.
+                // Copy the value. The original is a slice of hyper's read buffer, and would keep all of it allocated.
                 if let Some(Ok(value)) = parts
                     .headers
                     .get(&name)
@@ -159,8 +163,8 @@ impl Diverter {
 }
 
 impl Diversion {
-    /// Returns the forwarded request once this server lags, if there is room for it. `handler` is then no longer polled.
-    /// Call this before each poll of the handler, and then [`Self::after_poll`].
+    /// If this server has started to lag and has capacity, returns a future that forwards the request to the leader.
+    /// `handler` is then no longer polled. Call this before each poll of the handler, and [`Self::after_poll`] after it.
     pub(super) fn poll(
         slot: &mut Option<Box<Self>>,
         handler: &mut HandlerFuture,
@@ -168,7 +172,8 @@ impl Diversion {
         cx: &mut Context<'_>,
     ) -> Option<BoxFuture<'static, Response<Body>>> {
         let is_due = Pin::new(&mut slot.as_mut()?.signal).poll(cx).is_ready();
-        // A handler that cannot be repeated must not be abandoned once it has started.
+        // A write without an identity is not safe to retry, so it can be forwarded only before its handler is first
+        // polled. If this server does not lag now, drop the saved request.
         let is_last_chance = |this: &Self| this.write.as_ref().is_some_and(|write| write.identity.is_none());
         let this = slot
             .take_if(|this| is_due || is_last_chance(this))
@@ -182,7 +187,8 @@ impl Diversion {
         if this.class == RequestClass::Blocking {
             trace.ignore_latency();
         }
-        // Dropping a request in a lock queue would give up the position that the forwarded one takes over.
+        // The handler may be waiting in a lock's queue. Keep it alive until the leader has responded, because dropping
+        // it would give up the queue position that the forwarded request takes over.
         let handler = std::mem::replace(handler, Box::pin(std::future::pending()));
         let waiter = Some(handler).filter(|_| this.write.is_some() && this.class == RequestClass::Blocking);
         Some(this.hold.apply(Box::pin(async move {
@@ -192,7 +198,8 @@ impl Diversion {
         })))
     }
 
-    /// Makes a half-close cancel a write that is being repeated. A client that has gone may have sent a newer write.
+    /// Once the handler retries its write, makes a half-close by the API client cancel the request. A client that has
+    /// given up may send a newer write elsewhere, and the retry would overwrite it.
     pub(super) fn after_poll(&mut self, cx: &Context<'_>) {
         let Some(write) = &mut self.write else { return };
         let is_repeating = |_: &mut _| {
@@ -208,7 +215,8 @@ impl Diversion {
     }
 
     async fn forward(mut self, room: Box<dyn std::fmt::Debug + Send + Sync>) -> Response<Body> {
-        // The leader must not apply its own default token, or its own name as the default node.
+        // Send the token and the node name explicitly. Otherwise the leader would use its own default token, and its
+        // own name as the request's default node.
         if let Some(Ok(secret)) = self.authz.secret_for_leader().map(HeaderValue::try_from) {
             self.request.set_header(X_TOKEN, secret);
         }
@@ -219,7 +227,8 @@ impl Diversion {
             return forwarding::with_agent_headers(api, to_response(route, response));
         };
         let write = *write;
-        // A write that the handler has sent was admitted already.
+        // Apply `rpc_rate` in place of the abandoned handler. If the handler has proposed the write, it has checked the
+        // limit already.
         let is_unsent = write
             .identity
             .as_ref()
@@ -271,7 +280,7 @@ fn to_response(route: &Route, result: Result<Response<lictor_proxy::Body>, Forwa
     forwarding::error_response(error)
 }
 
-/// Names the agent and the datacenter from which this server has a request, unless it comes from an API client.
+/// If `caller` is another agent, adds headers with its node name and datacenter to a request that this server forwards.
 pub(super) fn name_origin(request: &mut ForwardedRequest, caller: &Caller) {
     let datacenter = caller.foreign().map(|origin| &*origin.datacenter);
     for (header, name) in [(X_ORIGIN_NODE, caller.agent()), (X_ORIGIN_DATACENTER, datacenter)] {
@@ -282,7 +291,7 @@ pub(super) fn name_origin(request: &mut ForwardedRequest, caller: &Caller) {
     }
 }
 
-/// Returns the agent from which another server has a request, as if that agent had sent it here.
+/// For a request that another server has forwarded, returns the agent that first received it, as named by [`name_origin`].
 pub(super) fn original_caller(caller: &Caller, headers: &hyper::HeaderMap) -> Option<Caller> {
     let Caller::Agent {
         peer: peer @ (TunnelPeer::Server | TunnelPeer::ForeignServer),
@@ -296,7 +305,8 @@ pub(super) fn original_caller(caller: &Caller, headers: &hyper::HeaderMap) -> Op
     let name = |header| percent_decode(headers.get(header)?.as_bytes()).decode_utf8().ok();
     let node = name(X_ORIGIN_NODE)?;
     let (node, foreign) = if let Some(origin) = foreign {
-        // Another datacenter chooses only the first part of the name. The handshake has established the second.
+        // The caller is named `NODE.DATACENTER`. Take only the node from the header, and the datacenter from the
+        // handshake, so that a server of one datacenter cannot pose as an agent of another.
         let is_valid = (1..=NODE_NAME_MAX_BYTES).contains(&node.len()) && !node.contains(char::is_control);
         (
             is_valid.then(|| format!("{node}.{}", origin.datacenter).into())?,

@@ -40,7 +40,8 @@ use crate::routes::event_stream;
 /// Largest request body for which a forwarded write counts as [`RequestClass::Small`]. Such writes use the
 /// pooled connections for small requests.
 const SMALL_MAX_BYTES: u64 = 64 * 1024;
-/// The time that a client agent adds to the deadline of a blocking query for another datacenter. A server adds half of it.
+/// Extra time that a client agent waits for the response to a blocking query in another datacenter. A server waits half
+/// as long, so that it times out before the client agent does.
 const DISTANCE_GRACE: Duration = Duration::from_secs(4);
 
 /// The state that all forwarded requests of an agent share, whatever their destination.
@@ -48,8 +49,8 @@ pub(crate) struct Forwarder {
     api: Arc<ApiState>,
     pub(super) bases: Arc<ListBases>,
     pub(super) last_results: Arc<LastResults>,
-    /// A client agent's requests in flight for other datacenters, by request class and datacenter. They share its connections
-    /// with the requests for its own datacenter, so together they get only half of each class.
+    /// Counts a client agent's requests in flight to other datacenters, by request class and datacenter. They use the same
+    /// connections as the requests for the agent's own datacenter, so together they may use only half of each class's capacity.
     distant: [Quota; RequestClass::ALL.len()],
 }
 
@@ -156,7 +157,8 @@ impl Exchange {
         let (route, parts, datacenter) = (self.route, &outgoing.parts, outgoing.datacenter.as_deref());
         let (path, query) = (parts.uri.path().as_bytes(), query_of(parts));
         let is_cached = route.is_cached(path, query);
-        // Another datacenter serves a read without this one's leader.
+        // The proxy fails a read when this datacenter has no leader, unless the read is stale. A read in another
+        // datacenter does not need this datacenter's leader, so it counts as stale too.
         let is_stale = is_cached
             || datacenter.is_some()
             || matches!(read_options::consistency(query), Ok(Consistency::Stale));
@@ -177,7 +179,8 @@ impl Exchange {
         if self.pool.datacenter.is_some() {
             other_datacenter::add_origin(&mut request, parts, &outgoing.caller);
         }
-        // A client agent has its own copy of the list and its own last result, so its server passes the response through.
+        // Pass the response through without caching it. If the caller is a client agent, it caches lists and `?cached`
+        // responses itself. Single rows and event streams are not cached.
         if outgoing.caller.is_agent()
             || reads_one_row(route, query)
             || event_stream::is_requested(&parts.headers)
@@ -251,7 +254,8 @@ impl Exchange {
                 Repeat::Once => received.map_or_else(OutgoingWrite::exactly_once, OutgoingWrite::relayed),
                 Repeat::Freely => OutgoingWrite::idempotent(),
             },
-            // The identity must name an index of the cluster that applies the write.
+            // A write's identity includes a committed index of the cluster that applies it. For a write to another
+            // datacenter, a client agent must therefore use an index of that datacenter, and not of its upstream server.
             since: datacenter
                 .filter(|_| self.distant.is_some() && repeat == Repeat::Once)
                 .map_or(WritesSince::Destination, WritesSince::Datacenter),
@@ -284,11 +288,12 @@ impl Exchange {
         })
     }
 
-    /// Returns how a client agent's attempt has ended that this server has passed to another datacenter. The agent repeats the
-    /// write only if that can help, which it cannot while the link is down.
+    /// For a write that this server has relayed from a client agent to another datacenter, returns the outcome to
+    /// report to the agent. An unreachable datacenter counts as a refusal, because a retry by the agent would fail too.
     fn relayed_end<T>(result: &Result<(Response<T>, AttemptEnd), ForwardError>) -> AttemptEnd {
         match result {
-            // The agent would conclude that this server is shutting down, and leave it.
+            // The remote server is shutting down. If that were reported as declined, the client agent would conclude
+            // from the 503 that this server is shutting down, and switch to another.
             Ok((response, AttemptEnd::Declined)) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
                 AttemptEnd::Refused
             }
@@ -299,7 +304,7 @@ impl Exchange {
         }
     }
 
-    /// Forwards a read with `?cached`, and serves its last result if no server responds.
+    /// Forwards a read with `?cached`. If no server responds, serves the last response that this agent has cached for it.
     fn read_cached(
         self,
         read: CachedRead,
@@ -319,8 +324,8 @@ impl Exchange {
         })
     }
 
-    /// Converts a forwarding result into the response for this agent's client. `token` is set if the request's token may
-    /// have last results.
+    /// Converts a forwarding result into the response for this agent's client. If `token` is set and the server reports
+    /// it as unknown, the token's cached responses are dropped.
     fn client_response(
         &self,
         token: Option<Box<TokenDigest>>,
@@ -337,8 +342,8 @@ impl Exchange {
         with_agent_headers(self.api(), response)
     }
 
-    /// Forwards a read that names this agent's copy of the list. If the response cannot be completed from that copy,
-    /// repeats the read without it.
+    /// Forwards a read of a list with the ID of this agent's cached list, so that the server can respond with a delta.
+    /// If the delta cannot be applied, retries the read without the ID.
     async fn read_list(
         &self,
         mut request: ForwardedRequest,
@@ -387,7 +392,8 @@ impl Exchange {
             .map(|share| share.ok_or_else(|| refuse(ForwardError::DatacenterBusy)))
             .transpose()?;
         let has_acls = self.api().acl.is_enabled();
-        // Requests also wait for a connection, which a cut link never opens. The pool's own limit does not count those.
+        // Without ACLs, the pool's own limit is enough for this datacenter. Another datacenter always needs the quota
+        // below: while its link is down, requests pile up waiting for a connection, and the pool does not count those.
         if !has_acls && pool.datacenter.is_none() {
             return Ok(share.map(|share| Box::new(share) as _));
         }
@@ -453,7 +459,7 @@ pub(super) fn error_response(error: ApiError) -> Response<Body> {
 
 /// Adds the operator-configured headers to a response for this agent's client.
 pub(super) fn with_agent_headers(api: &ApiState, mut response: Response<Body>) -> Response<Body> {
-    // This header describes the agent that the client has contacted.
+    // Drop the server's value of this header. It must describe the configuration of the agent that the client has contacted.
     response.headers_mut().remove(X_TRANSLATE_ADDRESSES);
     for (name, value) in &*api.options().response_headers {
         response

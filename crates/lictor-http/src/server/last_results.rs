@@ -1,4 +1,5 @@
-//! The last results of forwarded `?cached` reads, which an agent serves while no server of their datacenter responds.
+//! Caches the last response to each forwarded `?cached` read. An agent serves this *last result* while no server of the
+//! read's datacenter responds.
 //!
 //! The agent cannot authorize a read. It therefore serves a result only to the token that a server sent it to, and only
 //! until that token expires or is denied, or a snapshot is restored. Equal bodies share their memory.
@@ -39,11 +40,11 @@ const BODY_MAX_BYTES: usize = 8 << 20;
 const OVERHEAD_BYTES: usize = 2048;
 /// Time after its last use at which a result is dropped, as in Consul.
 const UNUSED_MAX: Duration = Duration::from_secs(72 * 60 * 60);
-/// Time for which the upstream server may be late before the last result is served.
+/// How long the agent waits for an overdue response from its server before it serves the cached response.
 const RESPONSE_GRACE: Duration = Duration::from_millis(500);
 /// Delay before a blocking query that found no server is sent again.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Maximum number of late reads that continue after their clients have received the last result.
+/// Maximum number of overdue reads that keep running in the background after their clients have got the cached response.
 const LATE_READS_MAX: usize = 64;
 
 type Digest = [u8; 32];
@@ -61,7 +62,7 @@ pub(super) struct CachedRead {
     arrived: Instant,
 }
 
-/// The results of one client agent. The HTTP worker and the task that expires them share it.
+/// The cached responses of one agent. The HTTP worker shares them with the task that expires them.
 #[derive(Debug)]
 pub(super) struct LastResults {
     results: Mutex<Results>,
@@ -80,7 +81,7 @@ struct Results {
 struct LastResult {
     headers: HeaderMap,
     body: Arc<[u8]>,
-    /// The node's state generation when the read was sent.
+    /// The node's state generation when the read was sent. A snapshot restore changes the generation, and invalidates the result.
     generation: u64,
     token_expires_ns: u64,
     received_at: Instant,
@@ -96,10 +97,6 @@ enum Attempt {
 
 impl CachedRead {
     /// Parses a request that [`Route::is_cached`] accepts.
-    ///
-    /// # Errors
-    ///
-    /// Returns the server's error for an invalid parameter.
     pub(super) fn parse(
         api: &ApiState,
         route: &Route,
@@ -121,7 +118,8 @@ impl CachedRead {
 }
 
 impl TokenDigest {
-    /// `datacenter` is set if the request is for another one. The same secret may be valid here and unknown there.
+    /// Hashes the request's token. For a request to another `datacenter`, the hash includes that name, because a secret
+    /// may be valid in one datacenter and unknown in another.
     fn of(parts: &Parts, datacenter: Option<&str>) -> Self {
         let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
         let local = Sha256::digest(context::token(query, &parts.headers).unwrap_or_default());
@@ -139,7 +137,8 @@ impl LastResults {
         })
     }
 
-    /// Drops all results of a token when the agent's own endpoints find that it does not exist.
+    /// Installs a hook that drops a token's cached responses when this agent resolves the token and learns that it does
+    /// not exist.
     pub(super) fn follow_denials(self: &Arc<Self>, api: &ApiState) {
         let this = Arc::clone(self);
         (api.acl).set_unknown_token_hook(Box::new(move |secret| {
@@ -147,7 +146,7 @@ impl LastResults {
         }));
     }
 
-    /// Returns the response that `forward` gets from a server, or else the last result.
+    /// Returns the response that `forward` gets from a server. If no server responds in time, returns the cached response.
     pub(super) async fn serve<F: Future<Output = Forwarded> + Send + 'static>(
         self: Arc<Self>,
         api: Arc<ApiState>,
@@ -157,7 +156,8 @@ impl LastResults {
     ) -> Forwarded {
         let last = self.get(&api, read);
         let (has_last, last_index) = (last.is_some(), last.and_then(|last| index(last.headers())));
-        // A client that has the last result waits as it would at a server. Otherwise it would poll in a busy loop.
+        // If the client's `?index` is that of the cached response, hold its blocking query for the full `?wait`, as a
+        // server would. Otherwise the client would poll in a busy loop during an outage.
         let is_current = last_index == Some(read.options.cursor.index);
         let wait = if is_current {
             read.options.wait
@@ -190,7 +190,7 @@ impl LastResults {
             attempt = &mut attempts => attempt,
             () = is_late, if has_last => {
                 if let Some(last) = self.get(&api, read) {
-                    // If the server is merely slow, its response must still replace the last result.
+                    // Let the read continue in the background. If the server is only slow, its response still updates the cache.
                     let permit = Arc::clone(&self.late_reads).try_acquire_owned();
                     if let (Ok(permit), true) = (permit, pool.proxy.has_server()) {
                         tokio::spawn(async move { drop((attempts.await, permit)) });
@@ -206,7 +206,7 @@ impl LastResults {
         }
     }
 
-    /// Returns the token of a request, if it may have results.
+    /// Returns the digest of a request's token. Returns `None` while the cache is empty, which saves computing the digest.
     pub(super) fn token_of(&self, parts: &Parts, datacenter: Option<&str>) -> Option<Box<TokenDigest>> {
         let has_results = !self.results.lock().by_key.is_empty();
         has_results.then(|| Box::new(TokenDigest::of(parts, datacenter)))
@@ -246,7 +246,7 @@ impl LastResults {
         }
     }
 
-    /// Returns the last result, if this read may get it.
+    /// Returns the cached response for this read, unless it is invalid or too old for the read.
     fn get(&self, api: &ApiState, read: CachedRead) -> Option<Response<Body>> {
         let generation = api.node.state_generation();
         let mut results = self.results.lock();
@@ -255,7 +255,7 @@ impl LastResults {
         let age = age_at_server.saturating_add(last.received_at.elapsed());
         let is_acceptable = last.is_valid(generation, now_ns())
             && (read.options.max_stale_ms == 0 || age.as_millis() < read.options.max_stale_ms.into())
-            // The client has seen a newer result elsewhere.
+            // If the client's `?index` is higher, it has seen a newer result elsewhere, and must not go back to an older one.
             && index(&last.headers).is_none_or(|index| index >= read.options.cursor.index);
         if !is_acceptable {
             return None;
@@ -334,7 +334,7 @@ impl Results {
     ) {
         let previous = self.by_key.remove(&read.key).map(|previous| previous.body);
         self.size_bytes += if previous.is_some() { 0 } else { OVERHEAD_BYTES };
-        // Comparing is faster than hashing, and the result is usually unchanged.
+        // The body is usually unchanged. Compare it with the previous body first, which is faster than hashing it for a lookup.
         let shared = previous.filter(|previous| **previous == *body);
         let body = shared
             .or_else(|| self.bodies.get(body).cloned())
@@ -344,7 +344,7 @@ impl Results {
                 self.bodies.insert(Arc::clone(&body));
                 body
             });
-        // The received values are slices of the connection's read buffer, and would keep all of it allocated.
+        // Copy the header values. They are slices of the connection's read buffer, and would keep all of it allocated.
         let copied = headers.iter().filter(|(name, _)| *name != header::DATE);
         let copied = copied.filter_map(|(name, value)| {
             Some((name.clone(), HeaderValue::from_bytes(value.as_bytes()).ok()?))
@@ -364,7 +364,8 @@ impl Results {
         }
     }
 
-    /// Frees an eighth of the limit. A shared body counts in equal parts towards its results.
+    /// Evicts the least recently used results until an eighth of the memory limit is free. The size of a shared body is
+    /// divided equally among the results that share it.
     fn evict(&mut self) {
         self.retain(|_| true);
         while self.size_bytes > RESULTS_MAX_BYTES / 8 * 7 {

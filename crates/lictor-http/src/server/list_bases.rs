@@ -1,8 +1,8 @@
-//! A client agent's copies of the lists that it has forwarded. The agent names its copy in the next request for a list, and
-//! the server responds with the difference.
+//! A client agent's cache of the lists that it has forwarded. The next request for a list names the cached list as its *base*,
+//! and the server responds with a delta against that base.
 //!
-//! A copy is served only if the server has named it in its response to that very request. The server thus still
-//! authorizes and times every request, and the agent never decides that a copy is current.
+//! A cached list is served only if the server has named it in its response to that very request. The server thus still
+//! authorizes and times every request, and the agent never decides that a cached list is current.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -28,9 +28,9 @@ use crate::response::eviction::last_evicted;
 use crate::response::quota::{CallerId, Charge, Quota};
 use crate::response::rendering::{Rendering, X_BASE, X_RENDERING};
 
-/// Maximum memory of the copies.
+/// Maximum memory of the cached lists.
 const CACHE_MAX_BYTES: usize = 64 * 1024 * 1024;
-/// Maximum number of queries whose latest list is remembered, and of copies.
+/// Maximum number of queries whose latest list is remembered, and of cached lists.
 const ENTRIES_MAX: usize = 4096;
 
 type Decoding = Shared<BoxFuture<'static, Option<Arc<Rendering>>>>;
@@ -39,11 +39,11 @@ type Decoding = Shared<BoxFuture<'static, Option<Arc<Rendering>>>>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct QueryId(u64);
 
-/// The copies of a client agent.
+/// The cached lists of a client agent.
 #[derive(Debug, Default)]
 pub(super) struct ListBases {
     hasher: RandomState,
-    copies: Mutex<Copies>,
+    cache: Mutex<Cache>,
     /// The memory of all lists: those that are kept, being received, or being sent to slow clients. Above
     /// [`RENDERED_MAX_BYTES`], lists are passed through.
     memory: Quota,
@@ -53,15 +53,15 @@ pub(super) struct ListBases {
 }
 
 #[derive(Debug, Default)]
-struct Copies {
-    /// The ID of each query's latest list. Queries whose tokens may see the same rows share a copy.
+struct Cache {
+    /// The ID of each query's latest list. Queries whose tokens may see the same rows share a cached list.
     latest: HashMap<QueryId, (Uuid, Instant)>,
-    by_id: HashMap<Uuid, ListCopy>,
+    by_id: HashMap<Uuid, CachedList>,
     size_bytes: usize,
 }
 
 #[derive(Debug)]
-struct ListCopy {
+struct CachedList {
     list: Decoding,
     size_bytes: usize,
     used_at: Instant,
@@ -78,7 +78,7 @@ pub(super) struct ListRequest {
 }
 
 impl ListBases {
-    /// Creates the copies, which count against `memory`.
+    /// Creates an empty cache. Its lists count against `memory`.
     pub(super) fn new(memory: Quota) -> Self {
         Self {
             memory,
@@ -92,7 +92,7 @@ impl ListBases {
 
     /// Returns the ID of the query's latest list, or the nil ID.
     pub(super) fn base_of(&self, query: QueryId) -> Uuid {
-        self.copies
+        self.cache
             .lock()
             .latest
             .get(&query)
@@ -127,10 +127,10 @@ impl ListBases {
             Err(_) => None,
         };
         let Some(list) = list else {
-            let mut copies = self.copies.lock();
-            copies.retain(|other, _| other != id);
+            let mut cache = self.cache.lock();
+            cache.retain(|other, _| other != id);
             // The next delta from this base would probably fail too.
-            copies.forget_queries(|query, _| query == request.query);
+            cache.forget_queries(|query, _| query == request.query);
             self.repeated.inc();
             return None;
         };
@@ -155,13 +155,13 @@ impl ListBases {
         body: lictor_proxy::Body,
         pool: &WriterPool,
     ) -> Result<Decoding, lictor_proxy::Body> {
-        let (mut copies, now) = (self.copies.lock(), Instant::now());
-        let list = if let Some(copy) = copies.by_id.get(&id) {
-            copy.list.clone()
+        let (mut cache, now) = (self.cache.lock(), Instant::now());
+        let list = if let Some(cached) = cache.by_id.get(&id) {
+            cached.list.clone()
         } else {
             let size_bytes = len.saturating_mul(2);
             let encoding = match encoding {
-                Encoding::Delta(base) => copies
+                Encoding::Delta(base) => cache
                     .by_id
                     .get(&base)
                     .map(|base| Encoding::Delta(base.list.clone())),
@@ -192,25 +192,25 @@ impl ListBases {
             } else {
                 pool.spawn(decoding).map(Option::flatten).boxed()
             };
-            let copy = ListCopy {
+            let cached = CachedList {
                 list: list.shared(),
                 size_bytes,
                 used_at: now,
                 queries: 0,
             };
-            copies.size_bytes += size_bytes;
-            copies.by_id.entry(id).or_insert(copy).list.clone()
+            cache.size_bytes += size_bytes;
+            cache.by_id.entry(id).or_insert(cached).list.clone()
         };
-        copies.set_latest(request.query, id, now);
-        copies.evict();
+        cache.set_latest(request.query, id, now);
+        cache.evict();
         Ok(list)
     }
 
-    /// Removes the copies that have not been used for a while. Call it every few seconds.
+    /// Removes the cached lists that have not been used for a while. Call it every few seconds.
     pub(super) fn expire(&self) {
-        let (mut copies, now) = (self.copies.lock(), Instant::now());
-        copies.forget_queries(|_, used_at| now >= used_at + BASE_KEEP_FOR);
-        copies.retain(|_, copy| copy.queries > 0);
+        let (mut cache, now) = (self.cache.lock(), Instant::now());
+        cache.forget_queries(|_, used_at| now >= used_at + BASE_KEEP_FOR);
+        cache.retain(|_, cached| cached.queries > 0);
     }
 
     /// Adds the counters to `encoder`.
@@ -228,15 +228,15 @@ impl ListBases {
     }
 }
 
-impl Copies {
+impl Cache {
     fn set_latest(&mut self, query: QueryId, id: Uuid, now: Instant) {
-        if let Some(copy) = self.by_id.get_mut(&id) {
-            (copy.used_at, copy.queries) = (now, copy.queries + 1);
+        if let Some(cached) = self.by_id.get_mut(&id) {
+            (cached.used_at, cached.queries) = (now, cached.queries + 1);
         }
-        // A superseded copy stays until the next expiry, because other requests in flight have named it.
+        // A superseded list stays until the next expiry, because other requests in flight have named it as their base.
         let previous = self.latest.insert(query, (id, now));
-        if let Some(copy) = previous.and_then(|(id, _)| self.by_id.get_mut(&id)) {
-            copy.queries -= 1;
+        if let Some(cached) = previous.and_then(|(id, _)| self.by_id.get_mut(&id)) {
+            cached.queries -= 1;
         }
     }
 
@@ -245,19 +245,19 @@ impl Copies {
             .latest
             .extract_if(|query, (_, used_at)| is_forgotten(*query, *used_at))
         {
-            if let Some(copy) = self.by_id.get_mut(&id) {
-                copy.queries -= 1;
+            if let Some(cached) = self.by_id.get_mut(&id) {
+                cached.queries -= 1;
             }
         }
     }
 
-    fn retain(&mut self, keep: impl Fn(Uuid, &ListCopy) -> bool) {
-        self.by_id.retain(|id, copy| keep(*id, copy));
+    fn retain(&mut self, keep: impl Fn(Uuid, &CachedList) -> bool) {
+        self.by_id.retain(|id, cached| keep(*id, cached));
         self.latest.retain(|_, (id, _)| self.by_id.contains_key(id));
-        self.size_bytes = self.by_id.values().map(|copy| copy.size_bytes).sum();
+        self.size_bytes = self.by_id.values().map(|cached| cached.size_bytes).sum();
     }
 
-    /// Frees an eighth of each limit that is exceeded. Superseded copies go first, and then the least recently used.
+    /// Frees an eighth of each limit that is exceeded. Superseded lists go first, and then the least recently used.
     fn evict(&mut self) {
         if self.latest.len() > ENTRIES_MAX {
             let mut times: Vec<_> = self.latest.values().map(|(_, used_at)| *used_at).collect();
@@ -267,10 +267,13 @@ impl Copies {
         if self.size_bytes <= CACHE_MAX_BYTES && self.by_id.len() <= ENTRIES_MAX {
             return;
         }
-        let rank = |copy: &ListCopy| (copy.queries > 0, copy.used_at);
-        let ranked = self.by_id.values().map(|copy| (rank(copy), copy.size_bytes));
+        let rank = |cached: &CachedList| (cached.queries > 0, cached.used_at);
+        let ranked = self
+            .by_id
+            .values()
+            .map(|cached| (rank(cached), cached.size_bytes));
         let last_evicted = last_evicted(ranked, CACHE_MAX_BYTES, ENTRIES_MAX);
-        self.retain(|_, copy| last_evicted.is_some_and(|last| rank(copy) > last));
+        self.retain(|_, cached| last_evicted.is_some_and(|last| rank(cached) > last));
     }
 }
 
@@ -405,7 +408,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn copies_are_bounded_in_size_and_number() {
+    async fn cached_lists_are_bounded_in_size_and_number() {
         let agent = Agent::new();
         for (count, len) in [(40, 1 << 20), (2 * ENTRIES_MAX as u64, 10)] {
             for query in 1..=count {
@@ -414,16 +417,16 @@ mod tests {
                     .await
                     .unwrap();
 
-                let copies = agent.0.copies.lock();
-                assert!(copies.latest.len().max(copies.by_id.len()) <= ENTRIES_MAX);
-                assert!(copies.size_bytes <= CACHE_MAX_BYTES);
+                let cache = agent.0.cache.lock();
+                assert!(cache.latest.len().max(cache.by_id.len()) <= ENTRIES_MAX);
+                assert!(cache.size_bytes <= CACHE_MAX_BYTES);
             }
             assert!(agent.base_of(1) == 0 && agent.base_of(count) != 0);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn superseded_and_unused_copies_expire() {
+    async fn superseded_and_unused_lists_expire() {
         let agent = Agent::new();
         for (query, id) in [(0, 1), (1, 1), (0, 2), (0, 3)] {
             agent.receive(query, id, b"[1]", None).await.unwrap();

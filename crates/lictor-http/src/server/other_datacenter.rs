@@ -33,7 +33,7 @@ use crate::response::rendering::X_BASE;
 use crate::routes::catalog;
 use crate::routes::route_table::{self, RouteMatch};
 
-/// The header with which an agent tells that it has `translate_wan_addrs` set.
+/// Consul's response header that reports that the agent has `translate_wan_addrs` set.
 pub const X_TRANSLATE_ADDRESSES: HeaderName = HeaderName::from_static("x-consul-translate-addresses");
 
 /// A request extension with a body that has been read to find its datacenter.
@@ -56,7 +56,8 @@ pub(super) fn depends_on_body(api: &Arc<ApiState>, request: &Request<Incoming>, 
         let found = route_table::find(request.uri().path().as_bytes());
         matches!(found, RouteMatch::Route(route, _) if route.policy.datacenter == Datacenter::InBody)
     };
-    // A current client agent and another server have already turned the field into a parameter.
+    // Servers and current client agents have already turned the body's `Datacenter` field into a query parameter. Only
+    // API clients and client agents of release 0.1.0 have not.
     *request.method() == Method::PUT
         && caller.peer().is_none_or(|peer| peer == TunnelPeer::OldAgent)
         && (api.node.is_client() || api.node.is_federated())
@@ -66,10 +67,6 @@ pub(super) fn depends_on_body(api: &Arc<ApiState>, request: &Request<Incoming>, 
 
 /// Reads the body of a request into a [`BufferedBody`], and turns its `Datacenter` field into the parameter that takes
 /// precedence. An invalid body is left to the handler.
-///
-/// # Errors
-///
-/// Returns the handler's error if the body cannot be read.
 pub(super) async fn take_datacenter_from_body(
     api: &ApiState,
     request: &mut Request<Incoming>,
@@ -103,7 +100,8 @@ pub(super) fn restore_body(route: &Route, parts: &Parts, body: &mut UnreadBody) 
     }
 }
 
-/// Asks the server that executes a read for the WAN addresses of other datacenters, if this agent is configured so.
+/// If this agent has `translate_wan_addrs` set, adds [`TRANSLATE_PARAM`] to a read. The server that executes the read
+/// then returns WAN addresses for the results from other datacenters.
 pub(super) fn apply_translation(api: &ApiState, uri: &mut Uri) {
     if api.options().translate_wan_addrs
         && matches!(route_table::find(uri.path().as_bytes()), RouteMatch::Route(route, _) if route.has_addresses)
@@ -113,7 +111,7 @@ pub(super) fn apply_translation(api: &ApiState, uri: &mut Uri) {
     }
 }
 
-/// Puts a parameter before all others. The first of several parameters with one name counts.
+/// Puts a query parameter before all others, so that it overrides any other parameter with that name.
 fn with_first_param(uri: &Uri, name: &str, value: &str) -> Option<Uri> {
     let (value, rest) = (
         utf8_percent_encode(value, NON_ALPHANUMERIC),
@@ -122,8 +120,8 @@ fn with_first_param(uri: &Uri, name: &str, value: &str) -> Option<Uri> {
     format!("{}?{name}={value}&{rest}", uri.path()).parse().ok()
 }
 
-/// Leaves a request with at most one token, and only with one that may leave this datacenter. A request of this agent's own
-/// client gets the default token first.
+/// Prepares the token of a request for another datacenter. Removes all tokens from the request, and puts the effective one
+/// back unless it must stay in this datacenter. This agent's own clients get its default token if they have sent none.
 pub(super) async fn replace_token(api: &ApiState, caller: &Caller, parts: &mut Parts) {
     let text = parts.uri.query().unwrap_or_default();
     let query = Query::new(text.as_bytes());
@@ -145,7 +143,8 @@ pub(super) async fn replace_token(api: &ApiState, caller: &Caller, parts: &mut P
     parts.headers.remove(AUTHORIZATION);
     parts.headers.remove(X_TOKEN);
     let secret = api.token_for_other_datacenters(secret).await;
-    // A secret that no header can hold is nobody's. The request must be denied as it is here, and not become anonymous.
+    // A secret from `?token` may contain bytes that a header cannot hold. No token has such a secret. Send a
+    // placeholder, so that the request is denied as it would be here. Without a header, it would run as anonymous.
     let value = |secret: String| match HeaderValue::try_from(secret) {
         Ok(value) if value.to_str().is_ok() => value,
         _ => HeaderValue::from_static("invalid"),
@@ -155,18 +154,20 @@ pub(super) async fn replace_token(api: &ApiState, caller: &Caller, parts: &mut P
         .extend(secret.map(|secret| (X_TOKEN, value(secret))));
 }
 
-/// Adds what a server passes on from the client agent that has sent a read.
+/// Prepares a read that a server forwards to another datacenter. If it came from a client agent, passes on its arrival
+/// time, the agent's name, and the ID of the agent's cached list.
 pub(super) fn add_origin(request: &mut ForwardedRequest, parts: &Parts, caller: &Caller) {
     request.arrived = arrival(caller, &parts.headers);
     diversion::name_origin(request, caller);
-    // The copy must not keep hyper's buffer allocated.
+    // Copy the value. The original is a slice of hyper's read buffer, and would keep all of it allocated.
     let base = parts.headers.get(X_BASE).filter(|_| caller.is_agent());
     if let Some(Ok(base)) = base.map(|base| HeaderValue::from_bytes(base.as_bytes())) {
         request.set_header(X_BASE, base);
     }
 }
 
-/// Builds a server's request for a write to another datacenter. That datacenter trusts some headers, so only known ones pass.
+/// Builds the request with which a server forwards a write to another datacenter. Only known headers are passed on, so
+/// that an API client cannot set the internal headers that the other datacenter trusts.
 pub(super) fn write_request(api: &ApiState, parts: &Parts, caller: &Caller) -> Request<()> {
     let mut request = ForwardedRequest::new(parts, None, false);
     diversion::name_origin(&mut request, caller);
@@ -190,7 +191,7 @@ pub(super) fn arrival(caller: &Caller, headers: &HeaderMap) -> Instant {
         .unwrap_or(now)
 }
 
-/// Returns the identity under which a client agent repeats a write, if it has sent one.
+/// Returns the identity (the idempotency key) that a client agent has sent with a write, if any.
 pub(super) fn received_identity(caller: &Caller, headers: &HeaderMap) -> Option<WriteIdentity> {
     caller
         .peer()

@@ -1,5 +1,5 @@
-//! The executing server's part in writes that may be repeated: it runs the handler under the write's identity, and tells
-//! the sender how the attempt has ended.
+//! The receiving server's side of write retries. It runs the handler under the write's identity (its idempotency key),
+//! and reports to the forwarding agent whether the attempt had an effect.
 
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use crate::request::route::{HandlerFuture, Repeat, Route};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
-/// Returns the identity of a request's write, if another process has sent one or this server may have to repeat the request
-/// at the leader (`can_divert`).
+/// Returns the identity (the idempotency key) of a write. A write has one if the forwarding agent has sent one, or if
+/// `can_divert` is set, because this server may then retry the write at the leader.
 ///
 /// # Errors
 ///
@@ -39,7 +39,8 @@ pub(super) fn identify(
     if received.is_none() && !(can_divert && is_repeatable) {
         return Ok(None);
     }
-    // Servers must agree on the token even while only some of them have ACLs enabled.
+    // The write's ID is a hash that includes the token. Use the token even if this server has ACLs disabled. Otherwise
+    // a retry at a server with ACLs enabled would get another ID, and the write would be applied twice.
     Ok(Some(if ctx.api.acl.is_enabled() {
         RequestWrite::new(received, ctx.authz().secret(), can_divert)
     } else {
@@ -86,12 +87,13 @@ fn attempt_end(route: &Route, status: WriteStatus, result: &Result<Reply, ApiErr
         .as_ref()
         .map_or_else(ApiError::is_unavailable, Reply::is_unavailable);
     match status {
-        // Another attempt would not end the doubt either.
+        // The write may have been applied, and a retry could not find out. Keep the sender from retrying.
         WriteStatus::Abandoned => AttemptEnd::Refused,
         WriteStatus::NotApplied if is_unavailable => AttemptEnd::Declined,
         WriteStatus::InDoubt | WriteStatus::Completed if is_unavailable => AttemptEnd::Lost,
         WriteStatus::Completed => AttemptEnd::Completed,
-        // A handler succeeds without a command only if there is nothing to do, for this attempt or for any other.
+        // A handler succeeds without proposing a command only if the write has nothing to do. That also holds for any
+        // earlier attempt, so the result is final.
         _ if route.repeat == Repeat::Freely
             || result.as_ref().is_ok_and(|reply| reply.status().is_success()) =>
         {

@@ -46,7 +46,7 @@ fn with_consistency(options: &Options, uri: &Uri) -> Option<Uri> {
     if !drops_cached && !adds_max_stale {
         return None;
     }
-    // The first of several parameters with one name counts.
+    // Put the default first. The request may have a zero or empty `?max_stale`, and only the first parameter of a name counts.
     let max_stale = format!("max_stale={}ns", options.discovery_max_stale.as_nanos());
     let kept =
         (text.split('&')).filter(|pair| !(pair.is_empty() || Query::new(pair.as_bytes()).has("cached")));
@@ -63,8 +63,9 @@ fn with_consistency(options: &Options, uri: &Uri) -> Option<Uri> {
 pub(super) struct Hold(Option<Duration>);
 
 impl Hold {
-    /// Blocking queries, streams and requests in lock queues keep the default. Their failure tells a lock's holder that it
-    /// may have lost the lock, which must happen before the lock-delay ends.
+    /// Returns the request's `rpc_hold_timeout`. Blocking queries, streams and requests in lock queues always keep the
+    /// default. A lock's holder learns from their failure that it may have lost the lock. With a longer timeout, it
+    /// could learn that only after the lock-delay has ended, when another client has the lock.
     pub(super) fn of(api: &ApiState, route: &Route, parts: &Parts, caller: &Caller) -> Self {
         let of_agent = caller.agent().and_then(|_| parts.headers.get(X_HOLD_MS));
         let of_agent = of_agent.and_then(|text| text.to_str().ok()?.parse::<u32>().ok());

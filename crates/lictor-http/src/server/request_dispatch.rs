@@ -318,7 +318,7 @@ fn dispatch(
 /// Forwards a request to a client agent's upstream server, or else to the other datacenter that it names.
 fn forward(server: &Server, outgoing: Outgoing, timing: &RequestTiming) -> ResponseFuture {
     let (api, route, caller) = (&server.api, outgoing.route, &outgoing.caller);
-    // A request is never relayed through a third datacenter.
+    // A request that came from another datacenter is not forwarded again, so no datacenter relays between two others.
     let named = outgoing
         .datacenter
         .as_deref()
@@ -331,7 +331,7 @@ fn forward(server: &Server, outgoing: Outgoing, timing: &RequestTiming) -> Respo
         } else {
             error
         };
-        // The trace logs the error.
+        // Respond as if the request had been forwarded, so that its `Trace` logs the error.
         let trace = Trace::forwarded(api, timing.labels, timing.started, false);
         let response = api_response(api, error.into_reply(), outgoing.parts.headers);
         return ResponseFuture::Forwarded(Box::pin(response), None, trace);
@@ -394,7 +394,7 @@ fn start_handler(
         Err(rejection) => return api_response(&api, rejection.into_reply(), parts.headers),
     };
     let diversion = can_divert
-        .then(|| diverter.copy(&mut ctx, &parts, hold, write.clone()))
+        .then(|| diverter.save(&mut ctx, &parts, hold, write.clone()))
         .flatten();
     let format = ctx.body_format();
     let configured = Arc::clone(&api.options().response_headers);

@@ -85,7 +85,8 @@ impl Trace {
         }
     }
 
-    /// Records that the request may now block on another server, where its wait cannot be told from its latency.
+    /// Excludes the request from the latency metrics. It may now block on another server, and this server cannot tell
+    /// the time spent blocking from the time spent working.
     pub(crate) fn ignore_latency(&mut self) {
         self.records_latency = false;
     }

@@ -167,7 +167,7 @@ async fn invalid_options_are_reported_before_missing_name() {
                 response.text()
             );
         }
-        // The destination validates a request for another datacenter.
+        // Only the datacenter that executes a request validates it, so an unknown datacenter is reported first.
         let response = client.get(&format!("{target}?dc=nope")).await;
         assert_eq!((response.status, response.text()), (500, "No path to datacenter"));
     }

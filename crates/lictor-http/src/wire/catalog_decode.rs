@@ -216,7 +216,8 @@ fn to_raw_json(value: &Value) -> String {
     }
 }
 
-/// Rejects a row of a cluster peer. The request would otherwise change the local row with the same name.
+/// Rejects a request that names a peer cluster (Consul's cluster peering), which Lictor does not support. If the name
+/// were ignored, the request would change the local row with the same name.
 pub(crate) fn reject_peer(value: Value, field: &str) -> Result<(), String> {
     if go_json::string(value, field)?.is_empty() {
         return Ok(());

@@ -101,10 +101,6 @@ impl Trust {
     }
 
     /// Verifies that `leaf` is valid at `now` for `usage`, and leads to a trusted certificate. Ignores its names.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason for which the certificate is rejected.
     pub fn verify(
         &self,
         leaf: &CertificateDer<'_>,

@@ -10,7 +10,8 @@ use tokio::time::Instant;
 
 use crate::transport::stream_timeout::with_idle_timeout;
 
-/// A reader sees only whole chunks. Small ones let it tell a slow link from a dead one.
+/// Messages are sent in chunks of this size. The reader's timeout restarts only after a whole chunk, so with large chunks a
+/// slow link would look like a dead one.
 const CHUNK_BYTES: usize = 32 * 1024;
 const LENGTH_BYTES: usize = size_of::<u32>();
 
@@ -49,7 +50,8 @@ impl MessageReader {
                 }
                 if self.buffer.len() >= LENGTH_BYTES + len {
                     self.buffer.advance(LENGTH_BYTES);
-                    // Decoding a slice copies each ID, which would otherwise keep the whole message in memory.
+                    // Decode from a slice, which copies each ID. IDs that were decoded from `Bytes` would keep the whole
+                    // message in memory.
                     return Ok(M::decode(&self.buffer.split_to(len)[..])?);
                 }
             }

@@ -1,4 +1,4 @@
-//! The primary's end of a stream. Any of its servers can serve a secondary.
+//! The primary datacenter's end of an ACL replication stream. Any of its servers can serve a secondary.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -8,9 +8,9 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use lictor_peer::{BulkStream, BulkWriter, Peers, RemotePeer};
 use lictor_proto::v1::{
-    AclCopyEnd, AclCopyReply, AclCopyRequest, AclReplicationCause as Cause, AclReplicationError,
+    AclReplicaEnd, AclReplicaReply, AclReplicaRequest, AclReplicationCause as Cause, AclReplicationError,
 };
-use lictor_state::{AclCopy, AclDiff, State, WatchScope};
+use lictor_state::{AclDiff, AclReplica, State, WatchScope};
 use lictor_watch::Topic;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -18,16 +18,18 @@ use crate::acl_replication::message_stream::{MessageReader, send};
 use crate::acl_replication::{AclReplication, BATCH_BYTES, compute, failure};
 use crate::read::Consistency;
 
-/// The longest interval between change sets. An empty one tells the secondary that its copy is current.
+/// The longest interval between change sets. An empty one tells the secondary that its replicated ACLs are current.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest interval between comparisons. It bounds the work of a stream while logins create tokens all the time.
+/// The shortest interval between two searches for changed ACL objects. It bounds a stream's CPU use when logins create tokens
+/// continuously.
 const COMPARISON_INTERVAL_MIN: Duration = Duration::from_millis(5);
-/// How long a new stream may be silent, and how long a refused one stays open, so that the reason is not lost in a reset.
+/// How long to wait for the first message of a stream. It is also how long a refused stream stays open: closing it at once
+/// could reset the connection before the secondary has read the error.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_MAX_BYTES: usize = 64 * 1024;
 
 impl AclReplication {
-    /// Handles [`WAN_ACL_COPY`](crate::transport::rpc_kind::WAN_ACL_COPY).
+    /// Handles [`WAN_ACL_REPLICATE`](crate::transport::rpc_kind::WAN_ACL_REPLICATE).
     pub(crate) async fn serve_secondary(&self, from: &RemotePeer, stream: BulkStream) {
         let (mut reader, mut writer) = (
             MessageReader::new(stream.reader, REQUEST_MAX_BYTES),
@@ -35,13 +37,13 @@ impl AclReplication {
         );
         let Err(error) = self.send_changes(from, &mut reader, &mut writer).await;
         tracing::debug!(peer = %from, error = error.message, "ended the ACL replication stream of a secondary datacenter");
-        let reply = AclCopyReply {
+        let reply = AclReplicaReply {
             error: Some(error),
-            ..AclCopyReply::default()
+            ..AclReplicaReply::default()
         };
         if send(&mut writer, &reply).await.is_ok() {
-            let closed = async { while reader.next::<AclCopyRequest>(None).await.is_ok() {} };
-            // The stream is closed in either case.
+            let closed = async { while reader.next::<AclReplicaRequest>(None).await.is_ok() {} };
+            // Wait for the secondary to read the error and close the stream. After the timeout, this server closes it.
             let _ = timeout(REQUEST_TIMEOUT, closed).await;
         }
     }
@@ -53,15 +55,16 @@ impl AclReplication {
         writer: &mut BulkWriter,
     ) -> Result<Infallible, AclReplicationError> {
         let lost = |error| failure(Cause::Unreachable, error);
-        let request: AclCopyRequest = reader.next(Some(REQUEST_TIMEOUT)).await.map_err(lost)?;
+        let request: AclReplicaRequest = reader.next(Some(REQUEST_TIMEOUT)).await.map_err(lost)?;
         let topics = [WatchScope::AclTokens, WatchScope::AclPolicies].map(|scope| Topic::Row(scope, b""));
-        // If blocking queries have filled the registry, changes go out with the heartbeats.
+        // Registering fails at the limit on blocking queries. Changes are then sent only once per heartbeat interval.
         let mut waiter = self.replica.watches.register(&topics).ok();
-        let (mut sent, mut their_digests) = (AclCopy::default(), Some(request.digests));
+        let (mut sent, mut their_digests) = (AclReplica::default(), Some(request.digests));
         let (mut barrier, mut due) = (request.barrier, Instant::now());
         loop {
             let started = Instant::now();
-            // A server that lags or has lost its leader must not bring back a token that another one has revoked.
+            // Catch up with the leader before each change set. The secondary may have received a token's revocation from
+            // another server. If this server lagged or had lost its leader, it would send that token again.
             let read = self.reads.read(Consistency::Default).await;
             read.map_err(|error| failure(Cause::Unreachable, error))?;
             let state = self.replica.view.load_full();
@@ -84,7 +87,7 @@ impl AclReplication {
                 }
             };
             let mut next = tokio::select! {
-                next = reader.next::<AclCopyRequest>(None) => Some(next),
+                next = reader.next::<AclReplicaRequest>(None) => Some(next),
                 () = changed => None,
                 () = sleep_until(due) => None,
             };
@@ -95,7 +98,8 @@ impl AclReplication {
         }
     }
 
-    /// Checks that a server may receive the secrets of all global tokens. A token or a cluster can lose that right at any time.
+    /// Checks that a server may receive the secrets of all global tokens. This runs before each change set, because the token
+    /// may be revoked, or the secondary's cluster replaced, while the stream is open.
     fn admit(&self, from: &RemotePeer, token: &str) -> Result<(), AclReplicationError> {
         let refuse = |reason: &dyn std::fmt::Display| Err(failure(Cause::Refused, reason));
         if self.transport.peers().is_none_or(Peers::requires_encryption)
@@ -126,19 +130,20 @@ impl AclReplication {
     }
 }
 
-/// Advances `sent` to `state`, and returns the parts of the change set. The first one is relative to `their_digests`.
+/// Advances `sent` to `state`, and returns it with the contents of the change set. On a new stream, `their_digests` describes
+/// the secondary's objects, and the change set replaces the buckets that differ.
 fn compare(
-    mut sent: AclCopy,
+    mut sent: AclReplica,
     state: &Arc<State>,
     their_digests: Option<Bytes>,
     barrier: u64,
-) -> (AclCopy, Bytes, AclDiff, AclCopyEnd) {
+) -> (AclReplica, Bytes, AclDiff, AclReplicaEnd) {
     let diff = sent.advance(state);
     let (cleared_buckets, diff) = match their_digests {
         Some(theirs) => sent.differing_buckets(&theirs),
         None => (Bytes::new(), diff),
     };
-    let end = AclCopyEnd {
+    let end = AclReplicaEnd {
         digest: sent.digest(),
         barrier,
         policies_index: state.scope_index(WatchScope::AclPolicies).0,
@@ -151,10 +156,10 @@ async fn send_change_set(
     writer: &mut BulkWriter,
     mut cleared_buckets: Bytes,
     diff: AclDiff,
-    end: AclCopyEnd,
+    end: AclReplicaEnd,
 ) -> std::io::Result<()> {
     for (changes, is_last) in diff.into_batches(BATCH_BYTES) {
-        let reply = AclCopyReply {
+        let reply = AclReplicaReply {
             error: None,
             cleared_buckets: std::mem::take(&mut cleared_buckets),
             changes: Some(changes),

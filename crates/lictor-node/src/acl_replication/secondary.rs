@@ -1,4 +1,4 @@
-//! The secondary's end of a stream, which runs on its leader.
+//! A secondary datacenter's end of the ACL replication stream, which runs on its leader.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use lictor_core::Role;
 use lictor_peer::BulkStream;
 use lictor_proto::limits::ENTRY_MAX_BYTES;
 use lictor_proto::v1::{
-    AclCopyEnd, AclCopyReply, AclCopyRequest, AclReplicate, AclReplicationCause as Cause,
+    AclReplicaEnd, AclReplicaReply, AclReplicaRequest, AclReplicate, AclReplicationCause as Cause,
     AclReplicationError, AclReplicationStatus, AclSource,
 };
 use lictor_proto::{Command, Term, is_recovered_cluster};
-use lictor_state::{AclCopy, AclDiff, AclLosses, Outcome, State};
+use lictor_state::{AclDiff, AclLosses, AclReplica, Outcome, State};
 use prost::Message as _;
 use tokio::sync::watch;
 
@@ -24,13 +24,16 @@ use crate::clock::unix_time_ns;
 use crate::federation::remote_datacenter::{NO_PATH_MESSAGE, RemoteDatacenter};
 use crate::transport::rpc_kind;
 
-/// The delay before the first new stream after an error, and before each one that a request or a new token causes.
+/// The initial delay before the stream is reopened after an error. A waiting request or a new replication token shortens any
+/// longer delay to this one.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-/// The longest such delay while the primary is unreachable. An attempt then fails without sending anything.
+/// The longest delay before reopening the stream while the primary is unreachable. It can be short, because an attempt then
+/// fails locally, without sending anything.
 const UNREACHABLE_DELAY_MAX: Duration = Duration::from_millis(500);
-/// The longest such delay after other errors.
+/// The longest delay before reopening the stream after any other error.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
-/// A stream is replaced after this time without data. The primary reports the lack of a leader sooner.
+/// The stream is reopened after this time without data. A primary without a leader sends an error before this timeout, so the
+/// status shows the real cause.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// The size up to which change sets that have already arrived are stored together.
 const MERGED_MAX_BYTES: u64 = 4 << 20;
@@ -44,8 +47,9 @@ struct Replicator<'a> {
     replication: &'a AclReplication,
     primary: &'a str,
     term: Term,
-    /// The primary's objects as of the last change set. It outlives a stream, so that its digests are computed only once.
-    copy: AclCopy,
+    /// The primary's objects as of the last change set. It is kept when the stream is reopened, so that its digests are
+    /// computed only once.
+    acl_replica: AclReplica,
     barriers: watch::Receiver<u64>,
     retry_delay: Duration,
 }
@@ -54,7 +58,7 @@ struct Replicator<'a> {
 struct Receiver {
     reader: MessageReader,
     /// The messages that are not applied yet. The last change set may be incomplete.
-    replies: Vec<AclCopyReply>,
+    replies: Vec<AclReplicaReply>,
     len_bytes: u64,
     max_bytes: u64,
 }
@@ -78,7 +82,7 @@ impl AclReplication {
                 replication: &self,
                 primary: &primary,
                 term,
-                copy: AclCopy::default(),
+                acl_replica: AclReplica::default(),
                 barriers: self.barriers.subscribe(),
                 retry_delay: RETRY_DELAY_MIN,
             });
@@ -131,13 +135,13 @@ impl Replicator<'_> {
     async fn connect(&mut self, token: &str, barrier: u64) -> Result<()> {
         let state = self.replication.replica.view.load_full();
         let datacenter = self.check_preconditions(token, &state)?;
-        let mut copy = std::mem::take(&mut self.copy);
-        self.copy = compute(move || {
-            copy.advance(&state);
-            copy
+        let mut acl_replica = std::mem::take(&mut self.acl_replica);
+        self.acl_replica = compute(move || {
+            acl_replica.advance(&state);
+            acl_replica
         })
         .await?;
-        let opened = datacenter.open_bulk_stream(rpc_kind::WAN_ACL_COPY).await;
+        let opened = datacenter.open_bulk_stream(rpc_kind::WAN_ACL_REPLICATE).await;
         let (server, remote, stream) = opened.map_err(|error| self.unreachable(error))?;
         let source = AclSource {
             datacenter: self.primary.to_owned(),
@@ -145,9 +149,9 @@ impl Replicator<'_> {
                 .unwrap_or_default(),
             is_modified: false,
         };
-        let request = AclCopyRequest {
+        let request = AclReplicaRequest {
             token: token.to_owned(),
-            digests: self.copy.bucket_digests(),
+            digests: self.acl_replica.bucket_digests(),
             barrier,
         };
         let result = (self.follow(stream, request, &source, datacenter.changed(server.raft_id))).await;
@@ -191,7 +195,7 @@ impl Replicator<'_> {
     async fn follow(
         &mut self,
         stream: BulkStream,
-        request: AclCopyRequest,
+        request: AclReplicaRequest,
         source: &AclSource,
         server_changed: impl Future<Output = ()>,
     ) -> Result<()> {
@@ -213,9 +217,9 @@ impl Replicator<'_> {
                 }
                 // This cannot fail, because `replication` keeps the sender.
                 _ = self.barriers.changed() => {
-                    let request = AclCopyRequest {
+                    let request = AclReplicaRequest {
                         barrier: *self.barriers.borrow_and_update(),
-                        ..AclCopyRequest::default()
+                        ..AclReplicaRequest::default()
                     };
                     send(&mut writer, &request).await.map_err(|error| self.unreachable(error))?;
                 }
@@ -225,8 +229,9 @@ impl Replicator<'_> {
         Ok(())
     }
 
-    /// Applies complete change sets to the copy, and makes the state equal to it unless that needs a confirmation.
-    async fn store(&mut self, replies: Vec<AclCopyReply>, source: &AclSource) -> Result<()> {
+    /// Applies complete change sets to `acl_replica`, and proposes its differences from this datacenter's state. Proposes
+    /// nothing if an operator must confirm the primary's cluster first.
+    async fn store(&mut self, replies: Vec<AclReplicaReply>, source: &AclSource) -> Result<()> {
         let end = replies
             .last()
             .and_then(|reply| reply.end.clone())
@@ -234,9 +239,9 @@ impl Replicator<'_> {
         let state = self.replication.replica.view.load_full();
         let (known, restored_index) = (state.acl_source().cloned(), state.restored_at());
         let is_recorded = known.as_ref() == Some(source) && !state.has_staged_acl_changes();
-        let is_first = self.replication.replica.uncopied_primary(&state).is_some();
+        let is_first = self.replication.replica.unreplicated_primary(&state).is_some();
         let (diff, conflict) = self.compare(replies, state).await?;
-        if self.copy.digest() != end.digest {
+        if self.acl_replica.digest() != end.digest {
             let text = "the objects that have arrived differ from those of the primary, so none was stored";
             return Err(failure(Cause::Other, text));
         }
@@ -250,9 +255,11 @@ impl Replicator<'_> {
         if has_changes || !is_recorded {
             self.propose(diff, source, restored_index).await?;
         }
-        self.record_copy(&end, conflict);
+        self.record_replicated(&end, conflict);
         if has_changes {
-            // The copy now shares the stored rows. Otherwise the next revocation would wait for a comparison of all of them.
+            // Compare once more, so that `acl_replica` shares its tree nodes with the new state. Comparisons skip shared nodes.
+            // Otherwise the next change, which may revoke a token, would be delayed by comparing all rows that were just
+            // stored.
             self.compare(Vec::new(), self.replication.replica.view.load_full())
                 .await?;
         }
@@ -261,20 +268,20 @@ impl Replicator<'_> {
 
     async fn compare(
         &mut self,
-        replies: Vec<AclCopyReply>,
+        replies: Vec<AclReplicaReply>,
         state: Arc<State>,
     ) -> Result<(AclDiff, Option<(Bytes, Bytes)>)> {
-        let mut copy = std::mem::take(&mut self.copy);
-        let (copy, changes) = compute(move || {
+        let mut acl_replica = std::mem::take(&mut self.acl_replica);
+        let (acl_replica, changes) = compute(move || {
             for reply in replies {
-                copy.clear_buckets(&reply.cleared_buckets);
-                copy.apply(reply.changes.unwrap_or_default());
+                acl_replica.clear_buckets(&reply.cleared_buckets);
+                acl_replica.apply(reply.changes.unwrap_or_default());
             }
-            let changes = copy.changes_for(&state);
-            (copy, changes)
+            let changes = acl_replica.changes_for(&state);
+            (acl_replica, changes)
         })
         .await?;
-        self.copy = copy;
+        self.acl_replica = acl_replica;
         Ok(changes)
     }
 
@@ -293,7 +300,8 @@ impl Replicator<'_> {
             {
                 return None;
             }
-            // Even a copy that only adds objects could bring back a token that was revoked here.
+            // This datacenter has changed global ACLs itself. Ask even if replication would only add objects: one of them could
+            // be a token that was revoked here.
             Some(known) if known.is_modified => {
                 "this datacenter has changed ACLs while it was a primary".to_owned()
             }
@@ -349,8 +357,9 @@ impl Replicator<'_> {
         Ok(())
     }
 
-    /// Records that the state is equal to the copy, except for the tokens in `conflict` and any like them.
-    fn record_copy(&mut self, end: &AclCopyEnd, conflict: Option<(Bytes, Bytes)>) {
+    /// Records that replication has caught up. `conflict` names a global token that was skipped, and the local token that has
+    /// the same accessor ID or secret.
+    fn record_replicated(&mut self, end: &AclReplicaEnd, conflict: Option<(Bytes, Bytes)>) {
         self.retry_delay = RETRY_DELAY_MIN;
         self.replication.update(|progress| {
             let status = &mut progress.status;
@@ -377,7 +386,8 @@ impl Replicator<'_> {
         }
     }
 
-    /// Records an error of an attempt that began after `barrier`. Logs it unless it is the same as the last.
+    /// Records a replication error, and logs it unless the previous error had the same cause. `barrier` is the number of the
+    /// last request that was waiting when the failed attempt began.
     fn record_error(&self, error: AclReplicationError, barrier: u64) {
         self.replication.update(|progress| {
             let status = &mut progress.status;
@@ -406,7 +416,7 @@ impl Replicator<'_> {
         self.in_context(&failure(Cause::Unreachable, reason))
     }
 
-    /// Names the primary in an error of the stream.
+    /// Prefixes an error with the name of the primary datacenter, and truncates its text.
     fn in_context(&self, error: &AclReplicationError) -> AclReplicationError {
         let reason: String = error.message.chars().take(ERROR_MAX_CHARS).collect();
         let text = format!(
@@ -418,10 +428,10 @@ impl Replicator<'_> {
 }
 
 impl Receiver {
-    /// Returns the messages of at least one complete change set. Adds those that have already arrived, so that a slow disk does
-    /// not fall behind a burst of changes. Cancel safe.
-    async fn next_change_sets(&mut self) -> Result<Vec<AclCopyReply>> {
-        let is_complete = |reply: &AclCopyReply| reply.end.is_some();
+    /// Returns the messages of at least one complete change set. Further messages that have already arrived are included, so
+    /// that a burst of changes needs few log writes and a slow disk keeps up. Cancel safe.
+    async fn next_change_sets(&mut self) -> Result<Vec<AclReplicaReply>> {
+        let is_complete = |reply: &AclReplicaReply| reply.end.is_some();
         while !self.replies.last().is_some_and(is_complete) {
             self.receive().await?;
         }
@@ -437,7 +447,7 @@ impl Receiver {
     }
 
     async fn receive(&mut self) -> Result<()> {
-        let reply = self.reader.next::<AclCopyReply>(Some(SILENCE_MAX)).await;
+        let reply = self.reader.next::<AclReplicaReply>(Some(SILENCE_MAX)).await;
         let mut reply = reply.map_err(|error| failure(Cause::Unreachable, error))?;
         if let Some(error) = reply.error.take() {
             return Err(error);
@@ -452,7 +462,7 @@ impl Receiver {
 }
 
 /// Estimates the memory of a message. A row occupies more than its encoding does.
-fn size_bytes(reply: &AclCopyReply) -> u64 {
+fn size_bytes(reply: &AclReplicaReply) -> u64 {
     let rows = reply.changes.as_ref().map_or(0, |changes| {
         size_of_val(&changes.tokens[..])
             + size_of_val(&changes.policies[..])

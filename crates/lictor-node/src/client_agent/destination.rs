@@ -57,8 +57,8 @@ impl Destination {
         matches!(self.0, Target::Datacenter(_))
     }
 
-    /// Waits while it is open whether the destination can be reached. Returns the error for a request that must give up.
-    /// A request that `is_blocking` outlasts a short cut.
+    /// Waits until it is known whether another datacenter is reachable, and returns the error for the client if it is not. A
+    /// blocking query (`is_blocking`) keeps waiting through a short network partition. Returns `None` within this datacenter.
     pub async fn outage(&self, is_blocking: bool) -> Option<String> {
         match &self.0 {
             Target::Datacenter(datacenter) => Box::pin(datacenter.wait_for_server(is_blocking)).await.err(),
@@ -100,17 +100,14 @@ impl Destination {
         match &self.0 {
             Target::Upstream(upstream) => upstream.leader_contact_lost().await,
             Target::Leader(leader) => Box::pin(leader.contact_lost()).await,
-            // The server there reports the loss of its leader, and `outage` the loss of the server.
+            // The other datacenter's server fails the request itself if it loses its leader, and `outage` reports the loss of
+            // that server. There is nothing to wait for here.
             Target::Datacenter(_) => std::future::pending().await,
         }
     }
 
     /// Opens a tunnel to the HTTP API of the current server, and returns it with that server's Raft ID. A client agent waits
     /// for a server, unless it has never known one.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if no server is available before the timeout or the stream cannot be opened.
     pub async fn open_tunnel(&self) -> Result<(RaftId, RawStream), NotSentReason> {
         let (server, address, stream) = match &self.0 {
             Target::Upstream(upstream) => {
@@ -129,7 +126,8 @@ impl Destination {
         Ok((server, self.await_greeting(server, &address, stream).await?))
     }
 
-    /// Waits for a server's first bytes on a new tunnel. It closes the stream instead if this process is over its stream limit.
+    /// Waits for a server's first bytes on a new tunnel. The server closes the stream instead if this process is over its
+    /// stream limit.
     async fn await_greeting(
         &self,
         server: RaftId,
@@ -172,7 +170,8 @@ impl Destination {
         ))
     }
 
-    /// Reports a failure of `server`. If that is still the current one, and not the leader, this process looks for another.
+    /// Reports a failure of `server`. If requests still go to that server, this process looks for another. A lagging server has
+    /// no alternative to its leader, and ignores the report.
     pub fn report_failure(&self, server: RaftId) {
         match &self.0 {
             Target::Upstream(upstream) => upstream.report_server_failure(server),
@@ -181,7 +180,7 @@ impl Destination {
         }
     }
 
-    /// Returns a recent committed index if `server` has confirmed that it applies a repeated write only once.
+    /// Returns a recent committed index if `server` has confirmed that it deduplicates retried writes.
     pub fn writes_since(&self, server: RaftId) -> Option<LogIndex> {
         match &self.0 {
             Target::Upstream(upstream) => upstream.writes_since(server),
@@ -214,8 +213,9 @@ impl Destination {
         tokio::time::timeout_at(deadline.into(), asking).await.ok()?
     }
 
-    /// Returns a counter that increases whenever this process's primary key or certificate changes. A connection opened at
-    /// an earlier value was authenticated with the old one. The counter of another datacenter also increases after a cut.
+    /// Returns a counter that increases whenever this process's primary key or certificate changes. A connection opened at an
+    /// earlier value was authenticated with the old one. For another datacenter, the counter also increases after a network
+    /// partition, which may have left the connections stalled.
     pub fn key_generation(&self) -> u64 {
         match &self.0 {
             Target::Upstream(upstream) => upstream.peers.key_epoch(),
@@ -224,7 +224,8 @@ impl Destination {
         }
     }
 
-    /// Returns the ID of the destination's cluster, unless that is this server's. It changes with a recovery from quorum loss.
+    /// Returns the ID of the destination's cluster, or `None` if the destination is this server's own leader. It changes with a
+    /// recovery from quorum loss.
     pub fn cluster(&self) -> Option<Uuid> {
         match &self.0 {
             Target::Upstream(upstream) => Some(upstream.cluster()?.0),
@@ -251,7 +252,8 @@ impl Destination {
     }
 }
 
-/// A client agent's direct path to the leader. Other destinations have none.
+/// The direct path, on which a client agent sends requests straight to the leader instead of through its upstream server. These
+/// methods do nothing for other destinations.
 impl Destination {
     fn agent(&self) -> Option<&Upstream> {
         match &self.0 {
@@ -260,7 +262,8 @@ impl Destination {
         }
     }
 
-    /// Returns the leader if the upstream server is a follower that reaches it, and the cluster applies a repeated write once.
+    /// Returns the leader, if this client agent should send requests to it directly. That requires an upstream server that is a
+    /// follower in contact with the leader, and a cluster that deduplicates retried writes.
     pub fn direct_leader(&self) -> Option<RaftId> {
         let agent = self.agent()?;
         let leader = *agent.direct_leader.borrow();
@@ -269,8 +272,9 @@ impl Destination {
 
     /// Waits until the upstream server names another leader than `known`, or `known` has become the upstream server.
     ///
-    /// It keeps waiting while no leader is named. An overloaded leader also fails to confirm heartbeats, and would get all
-    /// requests in flight a second time.
+    /// It keeps waiting while the upstream server names no leader. That also happens when the leader is merely too overloaded
+    /// to confirm heartbeats. If the agents then retried their requests in flight, that leader would receive them all a second
+    /// time.
     pub async fn direct_leader_replaced(&self, known: RaftId) {
         let Some(agent) = self.agent() else { return };
         let (mut leaders, mut upstreams) = (agent.direct_leader.subscribe(), agent.current.subscribe());
@@ -320,8 +324,9 @@ impl Destination {
 }
 
 impl Leader {
-    /// Returns the sender of the latest probe. If this server has become the leader since, its forwarded requests still
-    /// need a destination. Any running server will do, because a follower serves them too.
+    /// Returns the server to forward to, which is the leader that sent the latest probe. If this server has become the leader
+    /// since, the requests that it was already forwarding still need a destination. Any other running voter will do, because a
+    /// follower can serve them too.
     fn server(&self) -> Option<RaftId> {
         if self.replica.time_since_probe().is_some() {
             return *self.replica.lag.prober.borrow();
@@ -339,7 +344,8 @@ impl Leader {
             tokio::select! {
                 _ = probers.changed() => {}
                 _ = roles.changed() => {}
-                // A new leader's choice also depends on the links, which notify nobody.
+                // On a leader, `server` also depends on which voters are connected. No channel reports changes of that, so
+                // poll.
                 () = tokio::time::sleep(Duration::from_secs(1)), if self.replica.raft_status.is_serving() => {}
             }
         }

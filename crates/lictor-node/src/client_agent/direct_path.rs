@@ -1,8 +1,10 @@
 //! The node's part of the direct path, on which a client agent sends requests to the leader instead of its upstream server.
 //! `lictor-proxy` owns the connection.
 //!
-//! The upstream server names the leader in each heartbeat response. It does not see the writes on the direct path, and may
-//! apply one after the client has its response. Stale reads therefore name the agent's last write, and wait briefly for it.
+//! The upstream server names the leader in each heartbeat response. Writes on the direct path bypass the upstream server, which
+//! may apply one only after the client has received its response. A stale read there would then miss the client's own write.
+//! Each stale read therefore carries the index of the agent's last write, and the server waits briefly until it has applied
+//! that.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +17,8 @@ use crate::published_state::Replica;
 pub(crate) const DIRECT_TUNNEL: &[u8] = b"direct";
 /// The longest time that a stale read waits for its agent's last write.
 const LAST_WRITE_WAIT_MAX: Duration = Duration::from_millis(500);
-/// How long stale reads name a write. A server that has not applied it by then lags or is cut off, and would delay them all.
+/// How long after a write the agent's stale reads wait for it. A server that has not applied the write by then lags or is
+/// partitioned, and waiting any longer would delay every stale read.
 const LAST_WRITE_KEPT_FOR: Duration = Duration::from_secs(2);
 
 /// The highest log index among an agent's recent writes on the direct path.
@@ -25,7 +28,8 @@ pub(super) struct LastWrite(Option<(LogIndex, Instant)>);
 impl LastWrite {
     /// Records a write that the leader has applied at or below `index`.
     pub(super) fn record(&mut self, index: LogIndex, now: Instant) {
-        // Responses can overtake each other. After `lictor recover`, the higher index expires.
+        // Keep the highest index, because responses can arrive out of order. If `lictor recover` has lowered the indexes, the
+        // old one expires after `LAST_WRITE_KEPT_FOR`.
         if self.get(now) <= Some(index) {
             self.0 = Some((index, now));
         }
@@ -39,8 +43,9 @@ impl LastWrite {
 
 /// Returns the random time that one of `agents` waits before it dials the leader.
 ///
-/// After a failover, the agents of the failed server must find another one first. With 10,000 agents, they have 5 seconds for
-/// that. The others dial during the next 20 seconds.
+/// After a leader has failed, its own agents must reconnect to other servers before their failure timeout. The delay lets them
+/// go first. With 10,000 agents, they have 5 seconds for that, and all agents then dial the new leader during the next 20
+/// seconds.
 pub(super) fn dial_delay(agents: u32) -> Duration {
     2 * spread(agents) + random_up_to(8 * spread(agents))
 }
@@ -51,7 +56,7 @@ impl Replica {
     pub(crate) async fn wait_for_last_write(&self, index: LogIndex, limit: Option<Duration>) {
         let timeout = limit.map_or(LAST_WRITE_WAIT_MAX, |limit| limit.min(LAST_WRITE_WAIT_MAX));
         if self.raft_status.applied_index() < index && self.lags_behind().is_none() {
-            // In any case, the read then returns the state that this server has.
+            // After the timeout, the stale read proceeds with the state that this server has.
             let _ = tokio::time::timeout(timeout, self.raft_status.wait_applied(index)).await;
         }
     }

@@ -1,8 +1,8 @@
 //! Passes the heartbeats of client agents to the leader, which alone decides whether an agent is alive.
 //!
-//! A follower relays an agent's first heartbeat at once, and responds with the leader's decision. It responds to later
-//! ones by itself, and sends them to the leader in one batch per second, each with its age. It returns to single
-//! relays for an agent if a batch fails or if the leader has a remark, for example about a copy of the agent.
+//! A follower relays an agent's first heartbeat at once, and responds with the leader's decision. It responds to later ones by
+//! itself, and sends them to the leader in one batch per second, each with its age. It returns to single relays for an agent if
+//! a batch fails or if the leader has a remark, for example about a clone of the agent.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -49,12 +49,12 @@ impl HeartbeatRelay {
         })
     }
 
-    /// Removes and returns all heartbeat times. Called before this server serves as the leader, and afterwards.
+    /// Removes and returns all heartbeat times. Called when this server gains or loses leadership.
     pub(crate) fn take(&self) -> AgentHeartbeats {
         std::mem::take(&mut self.heartbeats.lock())
     }
 
-    /// Has the next autopilot run examine the agents that the previous leader found silent.
+    /// Makes the next autopilot run examine the agents from which the previous leader had stopped receiving heartbeats.
     pub(crate) fn suspect<'a>(&self, names: impl Iterator<Item = &'a str>) {
         let mut heartbeats = self.heartbeats.lock();
         names.for_each(|name| heartbeats.suspect(name));
@@ -73,7 +73,9 @@ impl HeartbeatRelay {
         (count, UNREGISTERED_AGENTS_MAX, self.refused.get())
     }
 
-    /// Checks the role under the lock, so that the hand-over to the next leader misses no acknowledged heartbeat.
+    /// Locks the heartbeat times, or fails if this server is not the leader. The role is checked under the lock. Otherwise a
+    /// heartbeat could be acknowledged just after the times were taken for the next leader, which would count the agent as
+    /// silent.
     fn lock_if_serving(&self) -> Result<MutexGuard<'_, AgentHeartbeats>, ProposeError> {
         let heartbeats = self.heartbeats.lock();
         let is_serving = self.replica.raft_status.is_serving();
@@ -117,7 +119,8 @@ impl HeartbeatRelay {
         }
     }
 
-    /// Returns the leader. A server whose Raft thread has stalled knows a newer one only from its probes.
+    /// Returns the leader. If this server lags, that is the sender of the latest probe, because a stalled Raft thread may have
+    /// missed an election.
     pub(super) fn leader(&self) -> Option<RaftId> {
         self.replica.lags_behind().or_else(|| self.replica.leader())
     }

@@ -1,24 +1,24 @@
-//! A client agent's copy of its own node in the catalog.
+//! A client agent's cache of its own node in the catalog.
 
 use lictor_proto::v1::{NodeRow, NodeRows, Register};
 use lictor_proto::{Command, LogIndex, Term};
 use lictor_state::{Effects, State};
 
-/// Cached copy of this agent's node in the catalog.
+/// The cached rows of this agent's node in the catalog.
 #[derive(Debug, Default)]
 pub(super) struct LocalNode {
     pub(super) state: State,
     pub(super) node_index: u64,
     pub(super) replaced_at: Option<u64>,
-    /// Whether the next rows replace the copy regardless of their index. That is so before the first fetch, and
-    /// after a snapshot restore or a recovery from quorum loss, which can lose writes and reuse their indexes.
+    /// Whether the next rows replace the cached ones regardless of their index. That is so before the first fetch, and after a
+    /// snapshot restore or a recovery from quorum loss, which can lose writes and reuse their indexes.
     pub(super) is_obsolete: bool,
-    /// Rises whenever the servers' state may have been replaced.
+    /// Increases whenever the servers' state may have been replaced, for example by a snapshot restore.
     pub(super) generation: u64,
 }
 
 impl LocalNode {
-    /// Makes the next heartbeat request the node's rows, which replace this copy and start a full sync.
+    /// Makes the next heartbeat request the node's rows, which replace the cached ones and start a full sync.
     pub(super) fn invalidate(&mut self) {
         // No node has this index.
         (self.is_obsolete, self.node_index) = (true, u64::MAX);

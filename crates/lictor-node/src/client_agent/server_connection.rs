@@ -122,7 +122,7 @@ pub(crate) struct Upstream {
     ranking: RandomState,
     /// The current upstream server.
     pub(super) current: watch::Sender<Option<RaftId>>,
-    /// The leader that the latest heartbeat response has named for the direct path.
+    /// The leader to which this agent may send requests directly, according to the latest heartbeat response.
     pub(super) direct_leader: watch::Sender<Option<RaftId>>,
     pub(super) last_write: Mutex<LastWrite>,
     /// Whether the last attempt to connect to each known server failed.
@@ -141,7 +141,7 @@ pub(crate) struct Upstream {
     token_fetch: tokio::sync::Mutex<()>,
     events: Mutex<EventDeduplicator>,
     has_left: watch::Sender<bool>,
-    /// Each proposal in flight holds a read lock.
+    /// Each proposal in flight holds a read lock. Leaving the cluster takes the write lock, and so waits for them.
     proposals: tokio::sync::RwLock<()>,
 }
 
@@ -264,12 +264,13 @@ impl Upstream {
         self.search.lock().agents
     }
 
-    /// Returns whether a server has ever accepted this agent. One that has just bootstrapped lists no servers.
+    /// Returns whether this agent knows a server or has ever been connected to one. The list alone does not tell, because a
+    /// server that has just bootstrapped sends an empty list.
     pub(crate) fn has_known_a_server(&self) -> bool {
         !self.servers.lock().is_empty() || self.search.lock().has_had_upstream
     }
 
-    /// Returns a recent committed index if `server` is the upstream server, and applies a repeated write only once.
+    /// Returns a recent committed index if `server` is the upstream server, and deduplicates retried writes.
     pub(crate) fn writes_since(&self, server: RaftId) -> Option<LogIndex> {
         let since = self.search.lock().writes_since;
         since.filter(|_| self.current_server() == Some(server))
@@ -446,7 +447,8 @@ impl Upstream {
             return Ok(());
         }
         let Some(server) = server else { return Ok(()) };
-        // A registration that is applied after the leave would bring the node back. If it is stuck, the leave is still sent.
+        // Wait for the proposals in flight. A registration that was applied after the leave would put the node back into the
+        // catalog. If a proposal is stuck, leave anyway after the timeout.
         drop(tokio::time::timeout(JOIN_LEAVE_TIMEOUT, self.proposals.write()).await);
         let body = self.me.lock().encode_to_vec().into();
         let deadline = Instant::now() + JOIN_LEAVE_TIMEOUT;
@@ -679,16 +681,15 @@ impl Upstream {
         }
     }
 
-    /// Reports a running copy of this agent in the log and to `lictor doctor`. An empty address means that there is none.
-    fn report_duplicate(&self, duplicate: &str) {
-        let addresses =
-            (!duplicate.is_empty()).then(|| (member_address(&self.me.lock()), duplicate.to_owned()));
-        if self.replica.settings.set_duplicate(addresses.clone())
-            && let Some((original, duplicate)) = addresses
+    /// Reports a running clone of this agent in the log and to `lictor doctor`. An empty address means that there is none.
+    fn report_clone(&self, clone: &str) {
+        let addresses = (!clone.is_empty()).then(|| (member_address(&self.me.lock()), clone.to_owned()));
+        if self.replica.settings.set_clone(addresses.clone())
+            && let Some((original, clone)) = addresses
         {
             tracing::error!(
                 original,
-                duplicate,
+                duplicate = clone,
                 "the cluster refuses a duplicate of this agent, which has the same node name and ID; stop the duplicate"
             );
         }
@@ -723,9 +724,9 @@ impl Upstream {
         self.search.lock().record_response(&reply, sent.elapsed());
         if reply.leader_notified {
             self.search.lock().record_acceptance();
-            self.report_duplicate(&reply.duplicate_address);
+            self.report_clone(&reply.clone_address);
             if sent.duration_since(self.leader_contact.send_replace(sent)) >= AGENT_ALIVE_WITHIN {
-                // Meanwhile, the leader may have deregistered the node, or given it to a copy of this agent.
+                // Meanwhile, the leader may have deregistered the node, or given it to a clone of this agent.
                 self.local_node.lock().invalidate();
             }
         }
@@ -777,7 +778,7 @@ impl Upstream {
         }
     }
 
-    /// Updates the local copy of the node from `reply`. `rows` is the state built from its rows, if it had any.
+    /// Updates the cached rows of the node from `reply`. `rows` is the state built from its rows, if it had any.
     fn update_local_node(&self, reply: &AgentHeartbeatReply, rows: Option<State>) {
         let mut local_node = self.local_node.lock();
         let was_replaced = local_node
@@ -793,8 +794,8 @@ impl Upstream {
         }
         let was_obsolete = rows.is_some() && std::mem::take(&mut local_node.is_obsolete);
         let was_replaced = was_replaced || was_obsolete;
-        // Ignore catalog rows that are older than the local copy: they come from a lagging server and would
-        // hide recent registrations.
+        // Ignore catalog rows that are older than the cached ones: they come from a lagging server and would hide recent
+        // registrations.
         if let Some(state) = rows
             && (LogIndex(reply.applied) >= local_node.state.applied().0 || was_replaced)
         {

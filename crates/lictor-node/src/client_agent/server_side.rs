@@ -1,11 +1,11 @@
 //! Server-side support for client agents, which run without Raft and register their services through a
 //! server.
 //!
-//! A client agent sends a heartbeat to its upstream server every second ([`rpc_kind::AGENT_HEARTBEAT`]). That
-//! server relays the heartbeat to the leader (see `heartbeat_relay`). Only the leader decides whether an agent
-//! is alive. After the failure timeout, the leader sets the agent's `serfHealth` check to critical, which invalidates
-//! the node's sessions. A new leader continues the count only if its predecessor hands it over. All other data about an
-//! agent is stored in its catalog node.
+//! A client agent sends a heartbeat to its upstream server every second ([`rpc_kind::AGENT_HEARTBEAT`]). That server relays the
+//! heartbeat to the leader (see `heartbeat_relay`). Only the leader decides whether an agent is alive. After the failure
+//! timeout, the leader sets the agent's `serfHealth` check to critical, which invalidates the node's sessions. A new leader
+//! restarts the timeout, unless the previous leader sends it how long the agent has been silent. All other data about an agent
+//! is stored in its catalog node.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -52,8 +52,8 @@ pub type AgentAuthorizer = Box<dyn Fn(&str, &Command) -> Result<(), AgentDenied>
 /// client agent.
 pub type NodeAuthorizer = Box<dyn Fn(&str, &str) -> Result<(), String> + Send + Sync>;
 
-/// Executes a DNS lookup for the client agent with the given node name, or else for another datacenter. Returns an encoded
-/// `DnsLookupReply`.
+/// Executes a DNS lookup, and returns an encoded `DnsLookupReply`. The first argument is the node name of the client agent that
+/// asks, or `None` for a server of another datacenter.
 pub type DnsLookupHandler = Box<dyn Fn(Option<&str>, DnsLookup) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
 /// An [`AgentAuthorizer`] denied a command. The message is sent to the client agent.
@@ -98,13 +98,16 @@ pub struct Tunnel {
 /// The kind of process that forwards requests over a [`Tunnel`]. It determines which of their headers a server trusts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum TunnelPeer {
-    /// A client agent of release 0.1.0. It passes on all headers of its clients' writes, so any of them may be forged.
+    /// A client agent of release 0.1.0. It forwards its clients' headers unfiltered, so a client could forge the internal ones,
+    /// such as the ID of a write.
     OldAgent,
-    /// A client agent that sets the identities of writes itself.
+    /// A newer client agent. It sets the header that identifies a write itself, so the server can trust that header.
     Agent,
-    /// A server that lags. It also names the client agent from which it has a request.
+    /// A server of this datacenter that lags, and so forwards its requests to the leader. If a request came from a client
+    /// agent, a header names that agent.
     Server,
-    /// A server of another datacenter. It names the agent from which it has a request, and has none of an agent's exemptions.
+    /// A server of another datacenter. A header names the agent that received the request. The exemptions that this
+    /// datacenter's client agents have do not apply.
     ForeignServer,
 }
 
@@ -248,7 +251,11 @@ impl AgentService {
         let policies = policies.filter_map(|id| view.acl_policy(id)).cloned().collect();
         let reply = ResolveTokenReply {
             acl_enabled: self.registry.authorizer.get().is_some(),
-            uncopied_primary: self.replica.uncopied_primary(view).unwrap_or_default().to_owned(),
+            unreplicated_primary: self
+                .replica
+                .unreplicated_primary(view)
+                .unwrap_or_default()
+                .to_owned(),
             token,
             ..ResolveTokenReply::default()
         };
@@ -283,8 +290,8 @@ impl AgentService {
     /// Handles [`rpc_kind::AGENT_TUNNEL`] and [`rpc_kind::WAN_TUNNEL`]. An agent's name appears in the audit log and is the
     /// default node of new sessions, so the tunnel is refused if the name belongs to another node.
     pub(crate) async fn serve_tunnel(&self, remote: &RemotePeer, header: &[u8], stream: BulkStream) {
-        // With too few file descriptors, the agents of other servers would use up the room of this server's own agents, which
-        // could then no longer renew sessions.
+        // A direct tunnel comes from an agent of another server. Refuse it unless there are enough file descriptors for all
+        // agents. Otherwise such tunnels could use up the connections that this server's own agents need to renew sessions.
         if header == DIRECT_TUNNEL && !self.replica.connections.has_room_for_all_agents() {
             return;
         }
@@ -410,10 +417,10 @@ impl AgentService {
         agent: &NodeRow,
         heartbeat: &AgentHeartbeat,
     ) -> Result<Option<AgentAliveReply>, Box<AgentHeartbeatReply>> {
-        let refuse = |refusal: String, duplicate_address| {
+        let refuse = |refusal: String, clone_address| {
             Box::new(AgentHeartbeatReply {
                 refusal,
-                duplicate_address,
+                clone_address,
                 ..AgentHeartbeatReply::default()
             })
         };
@@ -444,21 +451,21 @@ impl AgentService {
             address: own.clone(),
             held_for_ms: heartbeat.held_for_ms,
             refused_for_ms: heartbeat.refused_for_ms,
-            is_duplicate: heartbeat.is_duplicate,
+            is_clone: heartbeat.is_clone,
             is_node_vacant: !is_alive,
             has_disconnected: false,
             age_ms: 0,
         };
         let decision = self.heartbeats.relay(alive).await;
-        // Without the leader's decision, a known copy must not take a node that may only be restarting.
+        // Without the leader's decision, a known clone must not take a node that may only be restarting.
         if !decision
             .as_ref()
-            .map_or(heartbeat.is_duplicate, |decision| decision.is_refused)
+            .map_or(heartbeat.is_clone, |decision| decision.is_refused)
         {
             return Ok(decision);
         }
         let AgentAliveReply {
-            has_duplicate,
+            has_clone,
             mut other_address,
             ..
         } = decision.unwrap_or_default();
@@ -471,19 +478,17 @@ impl AgentService {
         );
         Err(refuse(
             text,
-            if has_duplicate {
-                other_address
-            } else {
-                String::new()
-            },
+            if has_clone { other_address } else { String::new() },
         ))
     }
 
     /// Returns the leader, if this server's agents may send requests to it directly.
     fn direct_leader(&self) -> Option<RaftId> {
-        // An attempt on the direct path can be lost, so the cluster must be able to repeat it.
+        // If the direct connection fails, the agent retries its writes through its upstream server. That is safe only if the
+        // cluster deduplicates writes.
         self.replica.writes_since()?;
-        // Each server has its own rate limit. The agents of all servers would use up the leader's, and starve its own clients.
+        // Each server enforces its own rate limit. If all agents sent their requests to the leader, they would exhaust its
+        // limit and starve its own clients.
         let is_limited = self.registry.has_request_limits.load(Ordering::Relaxed);
         self.heartbeats.leader().filter(|_| !is_limited)
     }
@@ -545,8 +550,8 @@ impl AgentService {
             writes_since: writes_since.map(|since| since.0),
             direct_leader_id: direct_leader.map_or(0, |leader| leader.0),
             is_lagging: self.replica.lags_behind().is_some(),
-            duplicate_address: decision
-                .filter(|decision| decision.has_duplicate)
+            clone_address: decision
+                .filter(|decision| decision.has_clone)
                 .unwrap_or_default()
                 .other_address,
             rows_omitted: matches!(rows, Some(None)),

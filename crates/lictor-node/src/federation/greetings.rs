@@ -1,4 +1,4 @@
-//! Sends and answers the greetings between servers of different datacenters.
+//! Sends and answers greetings, the heartbeats between servers of different datacenters.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,10 +12,10 @@ use prost::Message as _;
 use crate::federation::Federation;
 use crate::transport::rpc_kind;
 
-/// Timeout for a greeting on an open connection. After it, the connection is replaced, because a new one gets through sooner
-/// after a cut than the next retransmission.
+/// Timeout for a greeting on an open connection, after which the connection is replaced. When a network partition heals, a new
+/// connection gets through sooner than an old one that is in TCP's retransmission backoff.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long `join -wan` and a server that leaves wait until a description is stored.
+/// How long `join -wan`, or a server that leaves, waits for the change to be stored in the table of datacenters.
 pub(super) const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Federation {
@@ -26,7 +26,8 @@ impl Federation {
             Some(connection) => Some(send(&connection, greeting).await),
             None => None,
         };
-        // A connection also closes when a key or certificate changes, which says nothing about the server.
+        // If the open connection has failed, try a new one before reporting the server as down. The connection may have closed
+        // only because a key or certificate was rotated.
         if matches!(result, None | Some(GreetingResult::Refused(_))) {
             result = Some(match self.connect(address).await {
                 Ok(connection) => {
@@ -77,7 +78,8 @@ impl Federation {
         reply.unwrap_or_default().encode_to_vec().into()
     }
 
-    /// Waits until the table reflects `peer`'s description. Returns `false` if that takes too long, for lack of a leader.
+    /// Waits until the list of servers that `peer` has sent is stored in the replicated table. Returns `false` after
+    /// [`RECORD_TIMEOUT`], for example if there is no leader.
     pub(super) async fn wait_until_stored(&self, peer: &WanPeer) -> bool {
         let stored = async {
             loop {
@@ -96,7 +98,7 @@ impl Federation {
     }
 }
 
-/// Returns the identity that a server of another datacenter has in the discovery.
+/// Returns the datacenter, cluster ID and Raft ID from the handshake of a server of another datacenter.
 pub(crate) fn wan_peer(remote: &RemotePeer) -> WanPeer {
     WanPeer {
         datacenter: remote.identity.datacenter.clone(),

@@ -23,7 +23,7 @@ pub struct WanMember {
     pub datacenter: String,
     /// Its record in the table.
     pub server: WanServer,
-    /// Whether its datacenter responds to this server, and has contact with it.
+    /// Whether the server counts as alive: its datacenter responds, and does not report it as unreachable.
     pub is_alive: bool,
 }
 
@@ -80,7 +80,7 @@ impl Federation {
                 .iter()
                 .map(|address| self.greet_once(address, &greeting)),
         );
-        // A datacenter that misses the notice lists this server as failed.
+        // Leave even if a datacenter does not respond. That datacenter then lists this server as failed instead of left.
         let _ = tokio::time::timeout(RECORD_TIMEOUT, greetings).await;
     }
 
@@ -102,7 +102,7 @@ impl Federation {
         members.collect()
     }
 
-    /// Returns this server's observations of each listed datacenter, ordered by name.
+    /// Returns the state of this server's connection to each other datacenter, ordered by name.
     pub(crate) fn contacts(self: &Arc<Self>) -> Vec<DatacenterContact> {
         let membership = self.replica.membership();
         let contact = |name: &String| {
@@ -133,7 +133,7 @@ impl Federation {
             .collect()
     }
 
-    /// Returns the addresses in `retry_join_wan` that lead to no listed datacenter.
+    /// Returns the addresses in `retry_join_wan` at which no known datacenter responds, with their errors.
     pub(crate) fn join_failures(&self) -> Vec<WanJoinFailure> {
         let failure = |(address, error): (&str, &str)| WanJoinFailure {
             address: address.to_owned(),

@@ -16,16 +16,18 @@ use crate::federation::Federation;
 use crate::published_state::RPC_HOLD_TIMEOUT;
 use crate::transport::rpc_kind;
 
-/// Consul's error for a name that is no datacenter's.
+/// Consul's error for an unknown datacenter.
 pub const NO_PATH_MESSAGE: &str = "No path to datacenter";
 /// Consul's error for a datacenter that is known, but does not respond.
 pub const UNREACHABLE_MESSAGE: &str = "Remote DC has no server currently reachable";
 
-/// Maximum number of lookups in flight to one datacenter. Greetings share their connection. Further lookups fail.
+/// Maximum number of lookups in flight to one datacenter. Further lookups fail, because they would delay the heartbeats that
+/// use the same connection.
 const LOOKUPS_MAX: usize = 1024;
-/// Timeout of a lookup. A server without a leader responds with an error shortly before it.
+/// Timeout of a lookup. It slightly exceeds the time for which the other server waits for a leader, so that its error arrives
+/// first.
 const LOOKUP_TIMEOUT: Duration = RPC_HOLD_TIMEOUT.saturating_add(Duration::from_millis(400));
-/// Delay before a lookup is repeated at the same server, whose connection is being replaced.
+/// Delay before a lookup is retried at the same server, which gives a failed connection time to be replaced.
 const LOOKUP_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Another datacenter, as this server sees it.
@@ -33,7 +35,8 @@ const LOOKUP_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct RemoteDatacenter {
     name: Arc<str>,
     federation: Weak<Federation>,
-    /// `None` once the datacenter is no longer listed. It is apart from `link`, because each change wakes all requests.
+    /// The status on which requests wait; `None` once all of the datacenter's servers have left. It is separate from `link`,
+    /// which changes with every heartbeat, because each change wakes all waiting requests.
     status: watch::Sender<Option<LinkStatus>>,
     link: RwLock<Observed>,
     lookups: Semaphore,
@@ -71,7 +74,8 @@ impl RemoteDatacenter {
         self.link.read().link.clone()
     }
 
-    /// Returns whether the datacenter is still listed. A later one of the same name has its own [`RemoteDatacenter`].
+    /// Returns whether the datacenter still has servers. If a datacenter of the same name joins later, it gets a new
+    /// [`RemoteDatacenter`].
     pub fn is_listed(&self) -> bool {
         self.status.borrow().is_some()
     }
@@ -85,11 +89,7 @@ impl RemoteDatacenter {
         (!is_usable).then(|| self.explain_outage())
     }
 
-    /// Executes a lookup in this datacenter, and repeats it if another server is chosen.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason if no server has responded.
+    /// Executes a lookup in this datacenter, and retries it if another server is chosen.
     pub async fn lookup(self: Arc<Self>, lookup: DnsLookup) -> Result<DnsLookupReply, String> {
         let _permit = (self.lookups.try_acquire())
             .map_err(|_| format!("too many lookups in {} are in flight", self.name))?;
@@ -113,7 +113,7 @@ impl RemoteDatacenter {
                     () = self.changed(server.raft_id) => continue,
                 }
             }
-            // Both results lead to the next attempt.
+            // Retry after the delay, or as soon as another server is chosen.
             let _ = tokio::time::timeout(LOOKUP_RETRY_DELAY, self.changed(server.raft_id)).await;
         }
         Err(format!("the lookup in {} has timed out", self.name))
@@ -176,7 +176,7 @@ impl RemoteDatacenter {
             .await;
     }
 
-    /// Waits until a server is chosen. With `outlasts_silence`, keeps waiting through a short cut.
+    /// Waits until a server is chosen. With `outlasts_silence`, keeps waiting through a short network partition.
     pub(crate) async fn wait_for_server(&self, outlasts_silence: bool) -> Result<ChosenServer, String> {
         let is_decided = |status: Option<&LinkStatus>| match status {
             Some(LinkStatus::Searching) => false,
@@ -221,7 +221,7 @@ impl RemoteDatacenter {
     }
 
     pub(crate) fn report_failure(&self, server: RaftId) {
-        // Thousands of requests may report the same server.
+        // When a server fails, thousands of requests may report it. Only the first needs to lock the discovery.
         if self.server() == Some(server)
             && !self.link.read().link.is_avoided()
             && let Some(federation) = self.federation.upgrade()
@@ -253,7 +253,7 @@ impl RemoteDatacenter {
         if !self.is_listed() {
             return NO_PATH_MESSAGE.to_owned();
         }
-        // An operator must act on a rejected handshake, so its reason follows Consul's text.
+        // If another cluster has taken the datacenter's name, only an operator can help. Append that reason to Consul's text.
         match &self.link.read().link.last_refusal {
             Some(reason) if reason.contains(lictor_core::OTHER_CLUSTER_MESSAGE) => {
                 format!("{UNREACHABLE_MESSAGE}: {reason}")

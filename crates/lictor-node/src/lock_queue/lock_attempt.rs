@@ -179,10 +179,10 @@ impl LockQueues {
         let _ = sender.send(Ok(attempt));
     }
 
-    /// Proposes a request to join a lock queue, until the client has disconnected.
+    /// Proposes a request to join a lock queue, and retries until the outcome is known or the client has disconnected.
     ///
-    /// Below cluster version 2, the write has no identity. It is then repeated as a new one, which the state machine
-    /// recognizes by its request ID.
+    /// Below cluster version 2, the leader does not deduplicate writes. A retry then becomes a second log entry, which the
+    /// state machine recognizes as a duplicate by its request ID.
     async fn propose_until_known(
         &self,
         id: WriteId,
@@ -379,10 +379,6 @@ impl LockAttempt {
     }
 
     /// Leaves the queue like [`Self::leave`], and also gives up a fair lock that has just been granted.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::leave`].
     pub async fn abandon(mut self) -> Result<Outcome, ProposeError> {
         if let Some(outcome) = self.immediate_outcome.take() {
             return Ok(outcome);

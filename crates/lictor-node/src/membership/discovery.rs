@@ -155,7 +155,7 @@ impl Discovery {
             }),
             MemberEffect::Connect(server) => self.transport.connect_to(&server),
             MemberEffect::Halt => {
-                self.replica.raft_status.set_duplicate();
+                self.replica.raft_status.set_clone();
                 self.replica.notify(Input::Halt);
                 self.transport.link.get().inspect(|link| link.close());
             }
@@ -244,18 +244,18 @@ pub(crate) async fn run_discovery(discovery: Weak<Discovery>, join_addresses: im
         .upgrade()
         .filter(|discovery| !discovery.replica.raft_status.is_stopping())
     {
-        let (needs_addresses, copy) = discovery.step(|member, context| {
+        let (needs_addresses, clone) = discovery.step(|member, context| {
             member.tick(context);
             (
                 member.needs_join_addresses(context),
-                member.copy_address(context.now).map(str::to_owned),
+                member.clone_address(context.now).map(str::to_owned),
             )
         });
         let own = || address(&discovery.replica.identity.to_member(discovery.replica.me));
         discovery
             .replica
             .settings
-            .set_duplicate(copy.map(|copy| (own(), copy)));
+            .set_clone(clone.map(|clone| (own(), clone)));
         if needs_addresses && lookup.is_none() {
             lookup = Some(join_addresses.resolve());
         }

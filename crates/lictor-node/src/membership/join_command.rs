@@ -41,7 +41,7 @@ pub enum JoinError {
     Refused(String),
     /// The server at this address has this server's Raft ID.
     #[error("{0} is a duplicate of this server, or this server is a duplicate of it; see the logs of both")]
-    Duplicate(String),
+    Cloned(String),
     /// A server was removed, and no leader responded.
     #[error("failed to readmit removed server {0}: the cluster has no leader")]
     NoLeader(String),
@@ -68,7 +68,7 @@ impl Members {
             .discovery
             .step(|member, _| member.original().map(str::to_owned))
         {
-            return Err(JoinError::Duplicate(original));
+            return Err(JoinError::Cloned(original));
         }
         join_each_address(contact, |address| self.join_address(address)).await
     }
@@ -81,8 +81,8 @@ impl Members {
                 return Ok(());
             };
             let other = hello.server.clone().unwrap_or_default();
-            if other.raft_id == me.raft_id || hello.is_duplicate {
-                return Err(JoinError::Duplicate(address));
+            if other.raft_id == me.raft_id || hello.is_clone {
+                return Err(JoinError::Cloned(address));
             }
             // The state machine of a server without a cluster does the rest.
             if self.discovery.cluster().is_none()

@@ -68,7 +68,7 @@ impl Members {
         Ok(matches!(done, Done::Done(true)))
     }
 
-    /// Has the leader change the table of other datacenters, and waits until this server has applied that.
+    /// Asks the leader to change the table of other datacenters, and waits until this server has applied that.
     pub(crate) async fn federate(
         &self,
         precondition: Option<&Precondition<'_>>,

@@ -3,7 +3,7 @@
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-use lictor_core::{DUPLICATE_REMEDY, JoinObstacle, UNREACHABLE_AFTER, address};
+use lictor_core::{CLONE_REMEDY, JoinObstacle, UNREACHABLE_AFTER, address};
 use lictor_proto::RaftId;
 use lictor_proto::v1::ServerRow;
 
@@ -42,7 +42,7 @@ impl Members {
             return Some(LeaderlessDiagnosis {
                 advice: format!(
                     "this server at {own} is a duplicate of the running server at {original}, and serves no requests; \
-                     {DUPLICATE_REMEDY}"
+                     {CLONE_REMEDY}"
                 ),
                 unreachable: Vec::new(),
             });

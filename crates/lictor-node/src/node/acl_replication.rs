@@ -10,8 +10,8 @@ use crate::node::{Node, NodeReader};
 
 /// ACL replication.
 impl Node {
-    /// Makes this agent part of a secondary datacenter, which copies its ACLs from the datacenter `name`. Call it once, before
-    /// the agent serves requests.
+    /// Makes this agent part of a secondary datacenter, which replicates its ACLs from the datacenter `name`. Call it once,
+    /// before the agent serves requests.
     pub fn set_acl_primary(&self, name: &str) {
         self.replica().acl_primary.get_or_init(|| name.to_owned());
     }
@@ -25,14 +25,15 @@ impl Node {
     }
 
     /// Lets the primary's cluster with this ID replace the global ACL objects, and then waits like
-    /// [`NodeReader::wait_for_acl_copy`].
+    /// [`NodeReader::wait_for_acl_replication`].
     ///
     /// # Errors
     ///
-    /// Also returns [`ProposeError::Refused`] if replication does not wait for a confirmation of this cluster.
+    /// Returns [`ProposeError::Refused`] if replication is not waiting for a confirmation of this cluster, and otherwise the
+    /// errors of [`NodeReader::acl_replication_status`].
     pub async fn confirm_acl_primary(&self, cluster: Uuid) -> Result<AclReplicationStatus, ProposeError> {
         let request = AclReplicationRequest {
-            awaits_copy: true,
+            awaits_replication: true,
             confirmed_cluster: cluster.as_bytes().to_vec().into(),
         };
         self.subsystems().acl_replication.ask_leader(&request).await
@@ -41,15 +42,16 @@ impl Node {
 
 /// ACL replication.
 impl NodeReader {
-    /// Returns the primary datacenter, if ACLs are enabled and that is another one.
+    /// Returns the name of the primary datacenter if ACLs are enabled and this datacenter is a secondary.
     pub fn acl_primary(&self) -> Option<&str> {
         self.replica().acl_primary.get().map(String::as_str)
     }
 
-    /// Returns the primary datacenter if this is a server, and its `state` has no copy of the primary's ACLs yet.
-    pub fn uncopied_primary(&self, state: &State) -> Option<&str> {
+    /// Returns the name of the primary datacenter if this is a server of a secondary, and the primary's ACLs have not been
+    /// replicated into `state` yet.
+    pub fn unreplicated_primary(&self, state: &State) -> Option<&str> {
         self.replica()
-            .uncopied_primary(state)
+            .unreplicated_primary(state)
             .filter(|_| !self.is_client())
     }
 
@@ -64,15 +66,15 @@ impl NodeReader {
         self.subsystems().acl_replication.ask_leader(&request).await
     }
 
-    /// Waits until this server has applied a copy of the ACLs that the primary had at the time of the call, or a newer one. The
-    /// result has no `copied_at` if replication fails, or takes more than a few seconds.
+    /// Waits until this server has applied the ACLs that the primary had at the time of the call, or newer ones. The result has
+    /// no `replicated_at` if replication fails, or takes more than a few seconds.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`Self::acl_replication_status`].
-    pub async fn wait_for_acl_copy(&self) -> Result<AclReplicationStatus, ProposeError> {
+    pub async fn wait_for_acl_replication(&self) -> Result<AclReplicationStatus, ProposeError> {
         let request = AclReplicationRequest {
-            awaits_copy: true,
+            awaits_replication: true,
             ..AclReplicationRequest::default()
         };
         self.subsystems().acl_replication.ask_leader(&request).await

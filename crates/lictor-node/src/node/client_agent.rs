@@ -137,7 +137,8 @@ impl Node {
             .get_or_init(|| handler);
     }
 
-    /// Records whether this server limits the rate of API requests. Its client agents then send none directly to the leader.
+    /// Records whether this server limits the rate of API requests. If so, its client agents do not send requests directly to
+    /// the leader, whose own limit they would exhaust.
     pub fn set_has_request_limits(&self, has_limits: bool) {
         let registry = &self.subsystems().agents.registry;
         registry
@@ -152,10 +153,6 @@ impl Node {
     }
 
     /// Removes a client agent's node from the catalog and records on all servers that the agent left.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::propose_if`].
     pub async fn remove_agent(
         &self,
         precondition: Option<&Precondition<'_>>,

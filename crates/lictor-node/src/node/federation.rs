@@ -17,7 +17,8 @@ use crate::node::{Node, NodeReader};
 use crate::transport::rpc_kind;
 use crate::write::Precondition;
 
-/// How long a request for another datacenter waits for the leader to say whether its token is local.
+/// Before a request is forwarded to another datacenter, a follower may ask the leader whether its token is a local one. This is
+/// the timeout of that question.
 const TOKEN_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Federation.
@@ -40,10 +41,6 @@ impl Node {
 
     /// Marks a server of another datacenter as having left. With `prune`, also removes it from the member list. A server
     /// that is running returns with its next greeting.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::propose_if`].
     pub async fn force_leave_wan(
         &self,
         precondition: Option<&Precondition<'_>>,
@@ -57,14 +54,14 @@ impl Node {
     }
 }
 
-/// Other datacenters. A client agent knows none.
+/// Queries about other datacenters. On a client agent, their results are empty.
 impl NodeReader {
     /// Returns the address at which other datacenters reach this server, as `host:port`, or `None` if federation is disabled.
     pub fn wan_address(&self) -> Option<&str> {
         self.subsystems().federation.address()
     }
 
-    /// Returns whether another datacenter is listed.
+    /// Returns whether another datacenter is known, and not all of its servers have left.
     pub fn is_federated(&self) -> bool {
         self.replica()
             .membership
@@ -80,12 +77,12 @@ impl NodeReader {
         self.subsystems().federation.datacenter(name)
     }
 
-    /// Returns the other datacenters, nearest first. Unreachable ones keep their place.
+    /// Returns the other datacenters, nearest first. An unreachable one is sorted by its last known round-trip time.
     pub fn datacenters(&self) -> Vec<Arc<RemoteDatacenter>> {
         self.subsystems().federation.datacenters()
     }
 
-    /// Returns the servers of the other datacenters, including the latest that have left.
+    /// Returns the servers of the other datacenters, including those that have left most recently.
     pub fn wan_members(&self) -> Vec<WanMember> {
         self.subsystems().federation.wan_members()
     }
@@ -93,14 +90,15 @@ impl NodeReader {
     /// Returns whether `secret` belongs to a local token of this datacenter. Returns `false` on a client agent.
     ///
     /// A client may use a token at a follower that has not applied its creation yet, so a follower asks the leader about an
-    /// unknown secret. Without the leader's response, it decides from its own state: forwarding needs no leader.
+    /// unknown secret. If the leader does not respond, the follower decides from its own state, because forwarding to another
+    /// datacenter must work without a local leader.
     pub async fn is_local_token(&self, secret: &str) -> bool {
         {
             let view = self.view();
             if let Some(token) = view.acl_token_by_secret(secret) {
                 return token.local;
             }
-            // A cluster with ACLs has at least the anonymous token.
+            // If there are no tokens at all, ACLs are disabled: otherwise the anonymous token would exist.
             if secret.is_empty() || view.acl_tokens().next().is_none() {
                 return false;
             }
@@ -118,7 +116,8 @@ impl NodeReader {
             () = self.leader_changed(Some(leader)) => None,
         };
         match response.and_then(|response| ResolveTokenReply::decode(response).ok()) {
-            // The leader omits a token whose policies are large. It exists, and may be local.
+            // The leader omits a token whose policies are too large for the response. That token exists and may be local, so
+            // treat it as local.
             Some(reply) => reply.token_omitted || reply.token.is_some_and(|token| token.local),
             None => self
                 .view()

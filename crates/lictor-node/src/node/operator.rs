@@ -40,10 +40,6 @@ impl Node {
     }
 
     /// Like [`Self::remove_member`], but has no effect on a server that responds to the leader.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::remove_member`].
     pub async fn force_leave(
         &self,
         precondition: Option<&Precondition<'_>>,
@@ -63,7 +59,7 @@ impl Node {
     /// Returns the same errors as [`Self::remove_member`].
     pub async fn leave_as_server(&self) -> Result<(), ProposeError> {
         self.subsystems().members.leave().await?;
-        // Other datacenters learn of any other departure from the remaining servers.
+        // The last server must notify the other datacenters itself. For any other server, the remaining ones do that.
         if self.membership().members().is_sole_voter(self.raft_id()) {
             self.subsystems().federation.leave().await;
         }
@@ -192,10 +188,6 @@ impl Node {
 
     /// Stores cluster-wide autopilot settings, and returns whether they were stored. If `cas` is set, its
     /// value must equal the modify index of the current settings (0 if never set).
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::propose`].
     pub async fn set_autopilot(
         &self,
         precondition: Option<&Precondition<'_>>,
@@ -220,9 +212,9 @@ impl Node {
         self.subsystems().keyrings.change_cluster_keys(change).await
     }
 
-    /// Runs a consistency check, which compares the state hashes of all servers. A server whose hash differs
-    /// from that of a quorum of voters is asked to replace its state machine with a copy from another server.
-    /// The leader also runs the check automatically, at most once a minute.
+    /// Runs a consistency check, which compares the state hashes of all servers. A server whose hash differs from that of a
+    /// quorum of voters is asked to replace its state machine with the replica of another server. The leader also runs the
+    /// check automatically, at most once a minute.
     ///
     /// # Errors
     ///

@@ -100,7 +100,8 @@ impl NodeReader {
         self.replica().leader_changed(known).await;
     }
 
-    /// Returns whether this server has other members, and a cluster version at which it can pass requests to the leader.
+    /// Returns whether this server could forward client requests to the leader if it lagged. That requires other voters, and a
+    /// cluster version that deduplicates retried writes.
     pub fn can_divert(&self) -> bool {
         let replica = self.replica();
         !self.is_client() && !replica.raft_status.is_sole_voter() && replica.writes_since().is_some()
@@ -116,8 +117,8 @@ impl NodeReader {
         self.replica().lag_signal()
     }
 
-    /// Returns the outcome of an earlier attempt of the current request, if the request has proposed no command itself
-    /// and the leader remembers one.
+    /// If the current HTTP request is a retry, returns the outcome that the leader remembers for its earlier attempt. Returns
+    /// `None` if there is none, or if this attempt has already proposed a command.
     pub async fn remembered_outcome(&self) -> Option<Outcome> {
         self.subsystems().proposer.remembered_outcome().await
     }
@@ -161,8 +162,8 @@ impl NodeReader {
         self.subsystems().reads.read(consistency)
     }
 
-    /// Returns the value of `row` from another server, after a read has failed with [`ValueError::Corrupt`] and this
-    /// `cause`. Also replaces the stored copy. Cancel safe.
+    /// Returns the value of `row` from another server, after a read has failed with [`ValueError::Corrupt`] and this `cause`.
+    /// Also replaces the stored replica. Cancel safe.
     ///
     /// # Errors
     ///
@@ -196,7 +197,8 @@ impl NodeReader {
         self.subsystems().endings.list()
     }
 
-    /// Returns how the last holder of a KV lock ended, if this server knows, and the ending of its session if that was the cause.
+    /// Returns how the last holder of a KV lock released or lost it, if this server knows. If the holder's session ended, also
+    /// returns the record of why.
     pub fn lock_ending(&self, key: &[u8]) -> Option<(Arc<LockEnding>, Option<Arc<SessionEnding>>)> {
         self.subsystems().endings.of_lock(key)
     }
@@ -349,8 +351,8 @@ impl NodeReader {
         self.inner.upstream.get().is_some()
     }
 
-    /// Returns a number that changes when the cluster's state is replaced, for example by a restore. Results from an earlier
-    /// generation must not be served. A client agent learns of a restore with its next heartbeat.
+    /// Returns a number that changes when the cluster's state is replaced, for example by a restore. Responses that were cached
+    /// under an earlier number must not be served. A client agent learns of a restore with its next heartbeat.
     pub fn state_generation(&self) -> u64 {
         match self.inner.upstream.get() {
             Some(upstream) => upstream.state_generation(),

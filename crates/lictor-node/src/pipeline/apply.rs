@@ -97,9 +97,11 @@ pub(crate) struct ApplyWorker {
     membership: Arc<ClusterMembership>,
     effects: Effects,
     results: Vec<(ProposalId, LogIndex, ProposalResult)>,
-    /// The outcomes of the unpublished entries that have a write ID.
+    /// The outcomes of the writes with an ID that are applied but not yet visible to readers. They are then recorded for
+    /// deduplication.
     identified: Vec<(WriteId, LogIndex, Outcome)>,
-    /// The last entry whose writes have been added to `identified`. A restore publishes its index before that.
+    /// The last entry whose outcome has been added to `identified`. It can trail the applied index, because a restore publishes
+    /// the new state before its own outcome is added.
     identified_through: LogIndex,
     /// Start time and first log index of the batch that is being applied and is not yet visible to readers.
     batch_start: Option<(Instant, LogIndex)>,
@@ -107,7 +109,8 @@ pub(crate) struct ApplyWorker {
     log_bytes: usize,
     /// The highest index that Raft knows to be applied.
     reported: LogIndex,
-    /// The term that precedes that of the last applied entry, if this process has applied the change of term.
+    /// The term of the entries before those of the current term, if this process has applied that transition. A new leader
+    /// accepts timers only from the leader of this term.
     previous_term: Option<Term>,
     /// The membership change entry at which the apply stage is paused.
     pending_conf_change: Option<CommittedEntry>,
@@ -267,14 +270,17 @@ impl ApplyWorker {
         outcome
     }
 
-    /// Remembers what a command has done to other attempts to join a lock queue. Its effects start at `first_effect`.
+    /// Records outcomes for the queued lock requests that `command` has superseded or granted, so that their retries are
+    /// deduplicated. The command's effects start at `first_effect`.
     fn remember_queued_writes(&mut self, index: LogIndex, command: &Command, first_effect: usize) {
-        // An attempt that this one supersedes may still be in flight, and must then have no effect.
+        // An earlier attempt of this request may still be on its way to the leader. Record it as failed, so that it does not
+        // join the queue again when it arrives.
         let superseded = command.earlier_request_ids().iter().map(|id| {
             let error = ApplyError::Other("a later attempt has superseded this one".to_owned());
             (id, Outcome::Failed(error))
         });
-        // The server on which a request waits may be paused when it gets the lock. Its repeat must not write the key again.
+        // A waiting request may get the lock while its server is paused. The client agent then retries through another server.
+        // Record the grant, so that the retry returns it instead of writing the key again.
         let granted = self.effects.events[first_effect..]
             .iter()
             .filter_map(|effect| match effect {
@@ -346,7 +352,9 @@ impl ApplyWorker {
         if old.kv_len() > self.state.kv_len() + GARBAGE_ROWS {
             self.send_to_checkpoint(CheckpointWork::Drop(old), 1);
         }
-        // A repeated write gets its result only once its entry is visible, and before its claim ends.
+        // Record the outcomes after the state is published, so that a retry never gets its result before readers can see the
+        // write. Do so before the proposals complete, or a retry would find the write neither recorded nor in flight, and
+        // propose it again.
         self.proposer.recent.record(
             &mut self.identified,
             self.identified_through,
@@ -411,8 +419,8 @@ impl ApplyWorker {
             return Outcome::Bool(false);
         };
         let mut state = self.state.restored(snapshot, index, term);
-        if restore.keeps_acl_copies {
-            state = state.with_acl_copies_of(&self.state);
+        if restore.keeps_replicated_acls {
+            state = state.with_replicated_acls_of(&self.state);
         }
         tracing::info!(index = index.0, keys = state.kv_len(), "restored snapshot");
         self.endings.record(self.state.sessions_ended_by_restore(&state));

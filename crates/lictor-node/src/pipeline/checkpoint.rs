@@ -593,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn rewritten_value_is_readable_at_once_and_replaces_its_corrupt_copy_before_the_flush() {
+    fn rewritten_value_is_readable_at_once_and_replaces_its_corrupt_replica_before_the_flush() {
         let (mut thread, values) = start();
         let (mut state, write) = set_key(1);
         thread.inbox.push(write).unwrap();

@@ -23,7 +23,8 @@ pub(crate) struct DiskMonitor {
     volume: OnceLock<Arc<dyn Volume>>,
     /// Locked during a measurement, so that Raft receives the budgets in order.
     last: Mutex<Measurement>,
-    /// The result of `last`. A measurement can wait for a stalled disk, and the metrics must not wait with it.
+    /// The latest result, for the metrics. They cannot read `last`, which stays locked while a measurement waits for a stalled
+    /// disk.
     published: Mutex<(DiskStatus, DiskUsage)>,
     /// Size of the checkpoint's files, as published by the checkpoint thread.
     checkpoint_bytes: AtomicU64,
@@ -218,7 +219,8 @@ mod tests {
 
     use super::*;
 
-    /// Meets the test twice in each measurement: when it stalls, and when it may go on.
+    /// A volume whose measurement blocks. It waits at the barrier once to signal that it has started, and again until the test
+    /// lets it finish.
     #[derive(Debug)]
     struct StallingVolume(Barrier);
 

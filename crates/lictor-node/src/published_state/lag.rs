@@ -1,7 +1,7 @@
 //! This server's lag behind the leader, as the leader's probes show it.
 //!
-//! Probes are handled on the transport's runtime. They therefore also name the leader while the Raft thread is stalled,
-//! for example on a frozen file system, and still believes that it leads.
+//! Probes are handled on the transport's runtime, not on the Raft thread. If that thread stalls, for example on a frozen file
+//! system, it misses elections and may still believe that it leads. The probes then still show who the leader is.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ const RAFT_STALL_MS: u64 = 200;
 #[derive(Debug, Default)]
 pub(crate) struct Lag {
     probes: Mutex<Probes>,
-    /// The verdict of the latest probe.
+    /// Whether the latest probe found this server lagging.
     is_lagging: AtomicBool,
     /// The applied index in the latest probe.
     leader_applied: AtomicU64,
@@ -98,13 +98,16 @@ impl Replica {
         }
     }
 
-    /// Records the start or the end of a write to the Raft log. If it stalls, a new leader's first probe counts that as lag.
+    /// Records the start or the end of a write to the Raft log. If a write is still in progress at a new leader's first probe,
+    /// this server counts as lagging since the start of that write.
     pub(crate) fn set_writing_log(&self, is_writing: bool) {
         *self.lag.log_write_since.lock() = is_writing.then(|| self.clock.elapsed());
     }
 
-    /// Returns whether to believe a server that claims to lead in `term`. Raft decides that unless its thread is stalled.
-    /// It ignores a leader with another history, such as one that a copy of a server has helped to elect.
+    /// Returns whether to accept a probe from `server`, which claims to be the leader in `term`.
+    ///
+    /// Normally, only the leader that Raft has accepted counts. Raft rejects a leader with a diverged log, such as one that a
+    /// cloned server has helped to elect. While the Raft thread is stalled, any server with a current or later term counts.
     fn may_be_leader(&self, server: RaftId, term: Term) -> bool {
         let status = &self.raft_status;
         let is_stalled =
@@ -144,7 +147,8 @@ impl Replica {
     /// Returns the highest index that this server knows to be committed, if its cluster deduplicates writes.
     pub(crate) fn writes_since(&self) -> Option<LogIndex> {
         let reported = LogIndex(self.lag.leader_applied.load(Ordering::Relaxed));
-        // A leader reports its index only from cluster version 2 on, which this server may not have applied yet.
+        // Deduplication needs cluster version 2. A lagging server may not have applied that version yet, but a probe with an
+        // index proves it, because older clusters send empty probes.
         let is_supported = reported.0 > 0 || self.membership.load().cluster_version() >= 2;
         // The commit index is 0 until the Raft thread has published it, but the state that was loaded at startup is committed.
         let known = self

@@ -31,8 +31,8 @@ pub(crate) struct RaftStatus {
     disk_status: AtomicU8,
     /// Whether this server's log has diverged from the cluster's, which blocks reads permanently.
     diverged: AtomicBool,
-    /// Whether this process is a copy of a running server.
-    duplicate: AtomicBool,
+    /// Whether this process is a clone of a running server.
+    is_clone: AtomicBool,
     /// End of the leader lease in milliseconds: 0 without a lease, and [`NEVER`] for a sole voter.
     lease_until: AtomicU64,
     /// Time of the last contact with a leader in milliseconds, plus 1; 0 if there was none.
@@ -105,7 +105,7 @@ impl RaftStatus {
             is_started: AtomicBool::new(false),
             disk_status: AtomicU8::new(DiskStatus::Ok.code()),
             diverged: AtomicBool::new(false),
-            duplicate: AtomicBool::new(false),
+            is_clone: AtomicBool::new(false),
             lease_until: AtomicU64::new(0),
             last_contact: AtomicU64::new(0),
             stepped_at: AtomicU64::new(0),
@@ -156,14 +156,14 @@ impl RaftStatus {
         self.diverged.store(true, Ordering::SeqCst);
     }
 
-    /// Blocks all reads permanently, because this process is a copy of a running server.
-    pub(crate) fn set_duplicate(&self) {
-        self.duplicate.store(true, Ordering::SeqCst);
+    /// Blocks all reads permanently, because this process is a clone of a running server.
+    pub(crate) fn set_clone(&self) {
+        self.is_clone.store(true, Ordering::SeqCst);
         self.set_diverged();
     }
 
-    pub(crate) fn is_duplicate(&self) -> bool {
-        self.duplicate.load(Ordering::SeqCst)
+    pub(crate) fn is_clone(&self) -> bool {
+        self.is_clone.load(Ordering::SeqCst)
     }
 
     pub(crate) fn has_diverged(&self) -> bool {

@@ -20,8 +20,8 @@ impl Replica {
         self.value_loader_replacing(0)
     }
 
-    /// Like [`Self::value_loader`], for a load after which `log_bytes` of the Raft log are discarded. It may borrow that
-    /// much of the reserve.
+    /// Like [`Self::value_loader`], for loading a Raft snapshot that replaces `log_bytes` of the Raft log. That space is freed
+    /// afterwards, so the load may borrow as much of the disk's reserve.
     pub(crate) fn value_loader_replacing(self: &Arc<Self>, log_bytes: u64) -> ValueLoader {
         let Some(store) = self.value_store.get() else {
             return ValueLoader::default();

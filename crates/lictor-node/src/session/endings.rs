@@ -1,4 +1,5 @@
-//! Keeps the most recent endings of sessions and locks, and logs those of sessions on the leader.
+//! Records why the most recent sessions and locks ended. Each such record is an *ending*. The leader also logs why sessions
+//! end.
 //!
 //! Every server records the endings of the entries that it applies, in memory. A server that has restarted, loaded a
 //! Raft snapshot or lost its leader has missed some, or applied them late. It merges the lists of the other servers
@@ -84,7 +85,8 @@ impl SessionEndings {
         })
     }
 
-    /// Records the endings of locks in entries that have just been applied. Call it before [`Self::record`].
+    /// Records which locks were released or lost in the entries that have just been applied. Call it before [`Self::record`],
+    /// which looks up the deleted locks of each session that has ended.
     pub(crate) fn record_locks(&self, endings: &mut Vec<LockEnding>) {
         if endings.is_empty() {
             return;
@@ -113,7 +115,8 @@ impl SessionEndings {
         for list in &*self.lists.lock() {
             endings.extend(list.endings.values().cloned());
         }
-        // A server that has missed the deletion of a key lists the same ending with another severity.
+        // A session can appear twice: a server that missed the deletion of its lock's key has recorded it without
+        // `deleted_lock`, in another list. Keep the record that has the deleted lock.
         endings.sort_by(|a, b| {
             (b.index, &a.id, b.deleted_lock.is_some()).cmp(&(a.index, &b.id, a.deleted_lock.is_some()))
         });
@@ -121,7 +124,8 @@ impl SessionEndings {
         endings
     }
 
-    /// Returns how the last holder of `key` ended, and the ending of its session if that was the cause.
+    /// Returns how the last holder of `key` released or lost the lock. If the holder's session ended, also returns the record
+    /// of why.
     pub(crate) fn of_lock(&self, key: &[u8]) -> Option<(Arc<LockEnding>, Option<Arc<SessionEnding>>)> {
         let lock = self.last_holders.lock().get(key)?;
         let lists = self.lists.lock();
@@ -148,7 +152,8 @@ impl SessionEndings {
         .into()
     }
 
-    /// Returns the Unix time, or 0 without a leader. This server is then replaying its log, and the entry may be hours old.
+    /// Returns the Unix time to record for an entry that has just been applied, or 0 for unknown. A server without a leader is
+    /// replaying its log, so the entry may be hours old.
     fn now_ms(&self) -> u64 {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
@@ -159,7 +164,7 @@ impl SessionEndings {
         let mut last_holders = self.last_holders.lock();
         let deleted_key = last_holders.end_session(&ending.id);
         match ending.reason() {
-            // A restore frees locks without a command.
+            // A snapshot restore drops locks without a command that releases them, so record their endings here.
             SessionEndReason::Restored => {
                 for key in &ending.locks {
                     last_holders.merge(LockEnding {
@@ -172,7 +177,8 @@ impl SessionEndings {
                     });
                 }
             }
-            // A holder whose key was deleted destroys its session, or stops renewing it. That is not why it lost the lock.
+            // When a lock's key is deleted, its holder notices and then destroys its session or lets it expire. Record the
+            // deleted key, because that deletion is why the lock was lost.
             SessionEndReason::Destroyed | SessionEndReason::Expired
                 if Severity::of(ending) == Severity::Routine =>
             {
@@ -225,7 +231,8 @@ impl SessionEndings {
         // Decoding a slice copies each field, so that no ending keeps the whole response in memory.
         let list = SessionEndingList::decode(&response.await.ok()?[..]).ok()?;
         for mut ending in list.endings {
-            // During an upgrade, the records of a server of release 0.1.0 still contain whole command lines.
+            // A server of release 0.1.0 records the name of a `lock` session with the whole command line, which may contain
+            // passwords. Shorten it as this release does.
             ending.name = lock_session_name::shorten(&ending.name).into_owned();
             self.insert(ending);
         }
@@ -289,7 +296,8 @@ pub(crate) async fn run_ending_merges(endings: Weak<SessionEndings>) {
     }
 }
 
-/// Returns the keys that a session held, or had lost to their deletion, and whether there were more.
+/// Returns the keys that a session held when it ended, or else the key that it had lost because a client deleted it. The flag
+/// is `true` if the session had further keys.
 pub fn ending_locks(ending: &SessionEnding) -> (&[Bytes], bool) {
     match &ending.deleted_lock {
         Some(deleted) => (std::slice::from_ref(&deleted.key), deleted.has_others),
@@ -350,7 +358,8 @@ fn describe_expiry(ending: &SessionEnding) -> String {
         go_compat::format_duration(tenths.saturating_mul(100_000_000))
     };
     let age = format(silence.ms);
-    // A correct client gives up its session if it cannot renew it for one TTL, so an outage comes first.
+    // Report a stall or an outage in preference to the missing renewal. A correct client stops renewing once its renewals have
+    // failed for one TTL, so the cluster and not the client caused the expiry.
     let outage = match silence.since() {
         _ if silence.stall_ms > 0 => {
             format!("the leader was stalled for at least {}", format(silence.stall_ms))

@@ -1,4 +1,4 @@
-//! Remembers how the last holder of each recently used KV lock ended.
+//! Remembers, for each recently used KV lock, how its last holder released or lost it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,17 +6,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use lictor_proto::v1::{DeletedLock, LockEndReason, LockEnding};
 
-/// Maximum number of keys that were released, of other keys, and of sessions with a deleted key.
+/// Maximum number of records of each kind: locks that were released, locks that were lost, and sessions whose key was deleted.
 const RECORDS_MAX: usize = 1024;
 
 /// The newest [`LockEnding`] of each key.
 #[derive(Debug, Default)]
 pub(super) struct LastHolders {
     by_key: BTreeMap<Bytes, Arc<LockEnding>>,
-    /// The keys by the index of their ending. Releases have the first set to themselves, so that they displace no loss.
+    /// The keys in the order of their endings, for evicting the oldest. The first set has ordinary releases, and the second has
+    /// lost locks, so that frequent releases cannot evict the record of a loss.
     by_age: [BTreeSet<(u64, Bytes)>; 2],
-    /// The sessions whose last lock ended with the deletion of its key, and that key. Unlike in `by_key`, the next holder does
-    /// not replace this: it may come and go before the former holder notices its loss.
+    /// The sessions that lost their last lock because its key was deleted, with that key. `by_key` cannot tell this: another
+    /// session may acquire and release the key, and so overwrite the record, before the former holder notices its loss.
     deleted_keys: BTreeMap<Bytes, DeletedLock>,
 }
 
@@ -39,7 +40,8 @@ impl LastHolders {
         self.merge(ending);
     }
 
-    /// Adds an ending, unless a later one of its key is known. The same ending keeps its earliest known time.
+    /// Adds an ending, unless a later one of its key is known. If two servers have recorded the same ending, the earlier time
+    /// is kept.
     pub(super) fn merge(&mut self, mut ending: LockEnding) {
         if let Some(known) = self.by_key.get(&ending.key) {
             if known.index > ending.index {

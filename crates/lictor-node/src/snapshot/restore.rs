@@ -183,7 +183,7 @@ impl Restorer {
         }
         let restore = Restore {
             sha256: staged.digest.to_vec().into(),
-            keeps_acl_copies: self.replica.has_acl_copies(),
+            keeps_replicated_acls: self.replica.has_replicated_acls(),
         };
         let outcome = self.proposer.propose(Command::Restore(restore)).await;
         match outcome {

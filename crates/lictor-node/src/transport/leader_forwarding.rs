@@ -14,8 +14,8 @@ use crate::clock::now;
 use crate::published_state::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT, hold_timeout};
 use crate::transport::{Transport, leader_reply};
 
-/// How long a request that cannot be repeated waits for the old leader's response after a leader change, if the old
-/// leader is unreachable.
+/// How long a request that cannot be retried waits for the old leader's response after a leader change, if the old leader is
+/// unreachable.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(200);
 /// How long to wait for the old leader's response if it is still reachable. Within this time, the old leader
 /// either learns the outcome of its last entries from the new leader or gives up.
@@ -106,7 +106,8 @@ impl Transport {
 
     /// Waits until `leader` is no longer the leader and its grace period for responding has passed.
     async fn old_leader_timed_out(&self, leader: RaftId, retry: RetryPolicy) {
-        // A server whose Raft thread has stalled may call a leader that only the probes have named.
+        // If this server's Raft thread has stalled, `leader` may be known only from its probes, while Raft still names an
+        // earlier leader. The wait below would then end at once, so first wait until Raft's view changes.
         let known = self.replica.leader();
         if known != Some(leader) && self.replica.lags_behind() == Some(leader) {
             self.replica.leader_changed(known).await;
@@ -157,7 +158,8 @@ impl Transport {
         LeaderSearch {
             roles: self.replica.raft_status.subscribe_role(),
             deadline: started + wait,
-            // A short hold timeout must not turn a slow commit into an unknown outcome.
+            // A short `rpc_hold_timeout` limits only the wait for a leader. Giving up that early on a write that was sent would
+            // turn a slow commit into an unknown outcome.
             response_deadline: started + if removed { wait } else { wait.max(RPC_HOLD_TIMEOUT) },
             tried: removed,
         }
@@ -176,7 +178,8 @@ pub(crate) struct LeaderSearch {
 }
 
 impl LeaderSearch {
-    /// Continues the search for as long as the sender would have waited for the response that it has lost.
+    /// Extends the search for a leader to the deadline for responses. Call it after a response was lost, so that a retry has
+    /// time to find out the outcome.
     pub(crate) fn extend(&mut self) {
         self.deadline = self.response_deadline;
     }

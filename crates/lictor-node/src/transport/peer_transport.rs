@@ -16,10 +16,6 @@ use lictor_state::snapshot::LoadedSnapshot;
 /// Sends messages to other servers and spawns background tasks.
 pub trait PeerTransport: fmt::Debug + Send + Sync {
     /// Queues a Raft message for `to` without blocking. See [`lictor_peer::Peers::send_raft`].
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the message was dropped instead of queued.
     fn send_raft(&self, to: RaftId, urgent: bool, message: Bytes) -> Result<(), RaftSendError>;
 
     /// Sends an RPC of the given `kind` to `to` and returns the response body.

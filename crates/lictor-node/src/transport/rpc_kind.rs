@@ -11,11 +11,11 @@ use lictor_peer::Role;
 pub(crate) const PROPOSE: u16 = 1;
 /// Forwards a write like `PROPOSE`, and also requests the command's effect or the reason why it failed.
 pub(crate) const PROPOSE_EXPLAINED: u16 = 50;
-/// Forwards a write that its sender may repeat, from cluster version 2 on. Request: `ProposeRequest`. Result:
+/// Forwards a write whose retries the leader deduplicates, from cluster version 2 on. Request: `ProposeRequest`. Result:
 /// `ProposeReply`.
 pub(crate) const PROPOSE_ONCE: u16 = 51;
-/// Asks a server about a write that is older than the leader's memory, from cluster version 2 on. Request: `RecallRequest`.
-/// Result: `ProposeReply`, without an outcome if no entry up to its applied index has the write.
+/// Asks a server whether it has applied a write that is too old for the leader to remember, from cluster version 2 on. Request:
+/// `RecallRequest`. Result: `ProposeReply`, without an outcome if no entry up to its applied index has the write.
 pub(crate) const RECALL_WRITE: u16 = 52;
 /// Forwards a session renewal to the leader. Request: `RenewRequest`. Result: `RenewReply`.
 pub(crate) const RENEW_SESSION: u16 = 2;
@@ -47,7 +47,7 @@ pub(crate) const STATE_HASH: u16 = 70;
 /// Notifies a server of a state hash mismatch. Request: `StateHashRequest` with the quorum's hash. The
 /// response is empty.
 pub(crate) const STATE_MISMATCH: u16 = 71;
-/// Requests a value whose copy on the sender's disk is corrupt. Request: `ValueRequest`. Response: `ValueReply`.
+/// Requests a value whose replica on the sender's disk is corrupt. Request: `ValueRequest`. Response: `ValueReply`.
 pub(crate) const FETCH_VALUE: u16 = 73;
 /// Requests the condition of a server's stored values. The request is empty. Response: `ValueHealth`.
 pub(crate) const VALUE_HEALTH: u16 = 74;
@@ -96,7 +96,7 @@ pub(crate) const REMAINING_TTL: u16 = 90;
 pub(crate) const TIMER_HANDOVER: u16 = 92;
 /// Requests the session endings that a server has recorded. The request is empty. Response: `SessionEndingList`.
 pub(crate) const SESSION_ENDINGS: u16 = 91;
-/// The periodic greeting of a server of another datacenter. Request: `WanGreeting`. Response: `WanGreetingReply`.
+/// The heartbeat from a server of another datacenter. Request: `WanGreeting`. Response: `WanGreetingReply`.
 pub(crate) const WAN_GREETING: u16 = 100;
 /// Unframed stream that carries the HTTP/2 connection of a server of another datacenter.
 pub(crate) const WAN_TUNNEL: u16 = 101;
@@ -106,9 +106,9 @@ pub(crate) const WAN_LOOKUP: u16 = 102;
 /// Requests a committed index of another datacenter for a client agent's write. Request: the datacenter's name. Response:
 /// `WritesSinceReply`.
 pub(crate) const WAN_WRITES_SINCE: u16 = 103;
-/// Stream on which a secondary datacenter's leader follows the ACLs of its primary. It sends `AclCopyRequest` messages and
-/// receives `AclCopyReply` messages, each after its length.
-pub(crate) const WAN_ACL_COPY: u16 = 104;
+/// Stream on which a secondary datacenter's leader follows the ACLs of its primary. It sends `AclReplicaRequest` messages and
+/// receives `AclReplicaReply` messages, each after its length.
+pub(crate) const WAN_ACL_REPLICATE: u16 = 104;
 /// Asks the leader about ACL replication. Request: `AclReplicationRequest`. Result: `AclReplicationStatus`.
 pub(crate) const ACL_REPLICATION: u16 = 105;
 
@@ -176,7 +176,7 @@ const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
     (WAN_TUNNEL, Channel::Stream, Callers::ForeignServer),
     (WAN_LOOKUP, Channel::Rpc, Callers::ForeignServer),
     (WAN_WRITES_SINCE, Channel::Rpc, Callers::Member),
-    (WAN_ACL_COPY, Channel::Stream, Callers::ForeignServer),
+    (WAN_ACL_REPLICATE, Channel::Stream, Callers::ForeignServer),
     (ACL_REPLICATION, Channel::Rpc, Callers::Server),
 ];
 
@@ -240,14 +240,14 @@ mod tests {
     }
 
     #[test]
-    fn foreign_servers_may_only_greet_forward_look_up_and_copy_acls() {
+    fn foreign_servers_may_only_greet_forward_look_up_and_replicate_acls() {
         assert_eq!(
             allowed(Channel::Rpc, Role::ForeignServer),
             [WAN_GREETING, WAN_LOOKUP]
         );
         assert_eq!(
             allowed(Channel::Stream, Role::ForeignServer),
-            [WAN_TUNNEL, WAN_ACL_COPY]
+            [WAN_TUNNEL, WAN_ACL_REPLICATE]
         );
     }
 }

@@ -1,5 +1,5 @@
 //! The scrubber: a background task that reads every stored value at a limited rate, so that corruption is found while
-//! other servers still have intact copies. It also retries the repairs that have failed.
+//! other servers still have intact replicas. It also retries the repairs that have failed.
 //!
 //! A disk with one corrupt value often has more. A new finding therefore starts an urgent scrub, at a higher rate.
 
@@ -200,7 +200,7 @@ impl ValueRepairer {
         worst
     }
 
-    /// Makes the repaired values durable. Without this, a crash would bring their corrupt copies back.
+    /// Makes the repaired values durable. Without this, a crash would bring their corrupt replicas back.
     async fn flush(&self) {
         let store = self.replica.value_store.get().cloned();
         let Some(store) = store.filter(|_| self.needs_flush.swap(false, Ordering::Relaxed)) else {

@@ -9,7 +9,7 @@ use lictor_proto::{Command, LogIndex, WriteId};
 use lictor_state::Outcome;
 use parking_lot::{Mutex, MutexGuard};
 
-/// One attempt of a write that has an identity, as the leader receives it.
+/// One attempt of a write, with the fields by which the leader deduplicates its retries.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct IdentifiedAttempt {
     pub(crate) id: WriteId,
@@ -19,7 +19,7 @@ pub(crate) struct IdentifiedAttempt {
     pub(crate) is_repeat: bool,
 }
 
-/// This server's memory of recent writes.
+/// The outcomes of the writes that this server has applied recently, shared between threads.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Deduplicator(Arc<Mutex<RecentWrites>>);
 
@@ -38,7 +38,8 @@ impl Deduplicator {
         self.0.lock()
     }
 
-    /// Returns whether only another server's memory can tell whether an earlier attempt was applied.
+    /// Returns whether the leader must ask the other servers if an earlier attempt was applied. That is so for a retry that is
+    /// older than this server's own record of writes.
     pub(crate) fn needs_recall(&self, attempt: IdentifiedAttempt) -> bool {
         attempt.is_repeat && {
             let recent = self.lock();
@@ -46,7 +47,8 @@ impl Deduplicator {
         }
     }
 
-    /// Returns the right to propose the write, or else the response to the attempt. `commit` is the leader's commit index.
+    /// Returns the exclusive right to propose the write. If the write has been applied, is in flight or is too old to check,
+    /// returns the response for this attempt instead. `commit` is the leader's commit index.
     pub(crate) fn claim(
         &self,
         attempt: IdentifiedAttempt,
@@ -56,13 +58,14 @@ impl Deduplicator {
         match admission {
             Admission::Claimed => Ok(Claim(self.clone(), attempt.id)),
             Admission::Applied(result) => Err(result),
-            // The sender retries, and then finds the result of the attempt that is in flight.
+            // `NoLeader` makes the sender retry. The retry then finds the result of the attempt that is now in flight.
             Admission::InFlight => Err((LogIndex(0), Err(ProposeError::NoLeader))),
             Admission::Unverifiable => Err((LogIndex(0), Err(ProposeError::Unverifiable))),
         }
     }
 
-    /// Returns the grant of a KV lock to an earlier attempt of the request that `command` repeats.
+    /// If `command` retries a request that waited for a KV lock, and an earlier attempt has been granted the lock, returns that
+    /// outcome.
     pub(crate) fn earlier_grant(&self, command: &Command) -> Option<Outcome> {
         let mut earlier = command
             .earlier_request_ids()

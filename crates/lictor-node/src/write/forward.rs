@@ -44,7 +44,8 @@ impl Proposer {
         attempt: Option<IdentifiedAttempt>,
         deadline: Instant,
     ) -> Result<Outcome, ProposeError> {
-        // This server may not have applied the rise of the cluster version that an identity proves.
+        // Skip this check for a write with an ID. The ID proves that the cluster has reached version 2, even if this server has
+        // not applied that change yet.
         if let (None, Some(command)) = (attempt, command) {
             self.replica
                 .check_cluster_version(command.min_cluster_version())?;

@@ -1,12 +1,12 @@
-//! The identity of a client's write, on its way from the process that accepted it to the server that executes it.
+//! Gives each client write an identity that all of its retries share, so that the leader applies the write only once.
 //!
 //! ```text
 //! client agent ── OutgoingWrite ──(WriteIdentity)──> server ── RequestWrite ──(write ID)──> leader
 //! ```
 //!
-//! The first process draws a random nonce. Each server that executes the request hashes the nonce with the request's token.
-//! The write ID follows from that hash, and so does every ID that the handler generates. All attempts of a request
-//! therefore build the same command, and the same response.
+//! The agent or server that accepts the request draws a random nonce. Each server that executes the request hashes the nonce
+//! with the request's token. The write ID follows from that hash, and so does every ID that the handler generates. All attempts
+//! of a request therefore build the same command, and the same response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,14 +17,15 @@ use lictor_proto::{LogIndex, Sha256, WriteId};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-/// The highest number that an attempt to wait for a lock may have. Its command lists all earlier ones.
+/// The highest attempt number of a request that waits for a lock. It bounds the size of the command, which lists the IDs of all
+/// earlier attempts.
 const QUEUE_ATTEMPT_MAX: u32 = 64;
 
 tokio::task_local! {
     static REQUEST_WRITE: Arc<RequestWrite>;
 }
 
-/// The identity that travels with one attempt of a forwarded request.
+/// The fields that are sent with each attempt of a forwarded write, from which a server recognizes a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteIdentity {
     /// Random bytes that are the same in all attempts.
@@ -33,17 +34,17 @@ pub struct WriteIdentity {
     pub since: LogIndex,
     /// An index that was committed before this attempt was sent.
     pub sent_at: LogIndex,
-    /// 0 if no other attempt may have arrived. The first process counts in even numbers, and leaves the odd ones to a
-    /// server that passes an attempt on after it has begun to execute it.
+    /// The number of this attempt; 0 if no earlier one may have arrived. The process that accepted the request uses the even
+    /// numbers. A server that starts to execute an attempt, and then forwards it because it lags, uses the next odd number.
     pub attempt: u32,
 }
 
-/// A write that this process forwards to a server, and repeats if it can.
+/// A write that this process forwards to a server, and retries if that is safe.
 #[derive(Debug)]
 pub struct OutgoingWrite {
     nonce: [u8; 16],
     attempts: WriteAttempts,
-    /// The identity with which this server received the write, if it is not the first process.
+    /// The identity with which this server received the write, if another process has forwarded it.
     received: Option<WriteIdentity>,
     mode: Mode,
 }
@@ -62,25 +63,26 @@ enum Mode {
 pub struct RequestWrite {
     nonce: [u8; 16],
     received: Option<WriteIdentity>,
-    /// The hash of the nonce and the token. Its first half is the write ID. The second half appears in no log entry.
+    /// The hash of the nonce and the token. Its first half is the write ID. Generated IDs are derived from the whole hash,
+    /// whose second half appears in no log entry, so they cannot be computed from the write ID.
     seed: [u8; 32],
     attempts: Mutex<WriteAttempts>,
-    /// Whether a command has taken the identity. Further commands of the request get their own.
+    /// Whether the request has proposed a command under this write ID. Any further command of the request gets a new ID.
     is_taken: AtomicBool,
-    /// Whether the request has turned out to change nothing, so that its response is valid in any attempt.
+    /// Whether the request has turned out to be read-only. Its response is then valid whatever became of earlier attempts.
     is_read_only: AtomicBool,
     /// Whether the caller passes the request to the leader if this server lags.
     can_divert: bool,
 }
 
 impl OutgoingWrite {
-    /// Returns a write that is repeated under one identity, if the servers support that.
+    /// Returns a write that is retried under the same write ID, if the servers deduplicate writes.
     pub fn exactly_once() -> Self {
         Self::new(Mode::ExactlyOnce)
     }
 
     /// Returns a client agent's write that this server passes to another datacenter. The agent has chosen `received.since` from
-    /// that datacenter's log, and repeats the write itself.
+    /// that datacenter's log, and retries the write itself.
     pub fn relayed(received: WriteIdentity) -> Self {
         Self {
             nonce: received.nonce,
@@ -90,7 +92,7 @@ impl OutgoingWrite {
         }
     }
 
-    /// Returns a write that is not repeated once it may have arrived.
+    /// Returns a write that is not retried once it may have arrived.
     pub fn at_most_once() -> Self {
         Self::new(Mode::AtMostOnce)
     }
@@ -117,7 +119,8 @@ impl OutgoingWrite {
             return Some(None);
         };
         Some(Some(match self.received {
-            // The agent's index is as old as its first attempt, which may have waited for a lock for minutes.
+            // Replace `sent_at` with a current index. The agent's dates from its first attempt, which may have waited for a
+            // lock for minutes, so the leader's record of recent writes may no longer reach back to it.
             Some(received) if self.mode == Mode::Relayed => WriteIdentity {
                 sent_at: committed?,
                 ..received
@@ -142,7 +145,8 @@ impl OutgoingWrite {
     pub fn finish(&mut self, end: AttemptEnd) -> Verdict {
         match end {
             AttemptEnd::Lost if self.mode == Mode::Idempotent => self.attempts.finish(AttemptEnd::Declined),
-            // This server has no further number for an attempt. The first process repeats the write.
+            // This server may use only one attempt number for a write that it has received, so it cannot retry. It reports the
+            // unknown outcome to the process that accepted the request, which retries.
             AttemptEnd::Lost if self.received.is_some() => Verdict::Unknown,
             end => self.attempts.finish(end),
         }
@@ -158,7 +162,7 @@ impl OutgoingWrite {
         })
     }
 
-    /// Returns whether an attempt with this identity is repeated if it is lost.
+    /// Returns whether an attempt with this identity is retried if it is lost.
     pub fn can_repeat(&self, identity: Option<&WriteIdentity>) -> bool {
         identity.is_some() || self.mode == Mode::Idempotent
     }
@@ -168,7 +172,7 @@ impl OutgoingWrite {
         self.mode == Mode::Idempotent
     }
 
-    /// Returns whether another process has chosen the identity of the write.
+    /// Returns whether another process has forwarded the write to this one, and has chosen its identity.
     pub fn is_relayed(&self) -> bool {
         self.attempts.is_relayed()
     }
@@ -199,7 +203,8 @@ impl RequestWrite {
         })
     }
 
-    /// Runs `request`. Its first command gets this identity, and so do the IDs from [`Self::generate_id`].
+    /// Runs `request` with this write as its task-local context. The request's first command gets this write's ID, and
+    /// [`Self::generate_id`] derives its IDs from this write.
     pub fn scope<F: Future>(self: Arc<Self>, request: F) -> impl Future<Output = F::Output> {
         REQUEST_WRITE.scope(self, request)
     }
@@ -223,13 +228,14 @@ impl RequestWrite {
 
     /// Records that the current request proposes nothing, although its route may.
     pub fn mark_read_only() {
-        // A request without a write is sent only once, and needs no mark.
+        // A request that runs outside `scope` is never retried, and needs no mark.
         let _ = REQUEST_WRITE.try_with(|write| write.is_read_only.store(true, Ordering::Relaxed));
     }
 
-    /// Runs `send`, which passes the current request to another cluster under an identity of its own. That cluster cannot
-    /// recognize a further attempt of this request, so there must be none. Returns `None` without running `send` if an earlier
-    /// attempt may have had an effect.
+    /// Runs `send`, which forwards the current request to another cluster under a new write ID.
+    ///
+    /// A retry of the request would get yet another ID, so that cluster would apply it twice. If an earlier attempt may have
+    /// had an effect, this therefore returns `None` without running `send`.
     pub async fn pass_on<T>(send: impl Future<Output = (T, AttemptEnd)>) -> Option<T> {
         let Some(write) = Self::take() else {
             return Some(send.await.0);
@@ -256,17 +262,19 @@ impl RequestWrite {
         }
     }
 
-    /// Returns whether this server has lost an attempt of its own client's write, and is repeating it.
+    /// Returns whether this server has accepted the request itself, has got no response to an attempt, and is retrying the
+    /// write.
     pub fn is_repeating(&self) -> bool {
         self.received.is_none() && self.attempts.lock().has_lost_attempt()
     }
 
-    /// Returns whether another process has sent the identity.
+    /// Returns whether another process has forwarded the request together with its write identity.
     pub fn is_relayed(&self) -> bool {
         self.received.is_some()
     }
 
-    /// Returns the write for passing the request on, after this server has stopped executing it.
+    /// Returns the state with which to forward this write to another server, after this server has stopped executing it because
+    /// it lags.
     pub fn to_outgoing(&self) -> OutgoingWrite {
         OutgoingWrite {
             nonce: self.nonce,
@@ -276,7 +284,7 @@ impl RequestWrite {
         }
     }
 
-    /// Returns the write of the current request, unless a command has taken it.
+    /// Returns the write of the current request, for its first command. Later calls return `None`.
     pub(crate) fn take() -> Option<Arc<Self>> {
         let take =
             |write: &Arc<Self>| (!write.is_taken.swap(true, Ordering::Relaxed)).then(|| Arc::clone(write));
@@ -297,8 +305,10 @@ impl RequestWrite {
 
     /// Returns the identity of this attempt to join a lock queue, or `None` after too many attempts.
     ///
-    /// Each server reports its own waiting requests to the leader, so each attempt needs a request ID of its own. Its command
-    /// supersedes the earlier ones instead. That also works after a wait that is longer than the memory of writes.
+    /// A retry may wait on another server than the first attempt. Each server reports its own waiting requests to the leader by
+    /// request ID, so each attempt needs its own ID, and the usual deduplication does not apply. Instead, the command lists the
+    /// IDs of the earlier attempts and supersedes them. That works even if the wait has outlasted the leader's record of recent
+    /// writes.
     pub(crate) fn queue_attempt(&self) -> Option<QueueAttempt> {
         let id = |attempt: u32| self.derive(&attempt.to_be_bytes());
         (self.attempt() <= QUEUE_ATTEMPT_MAX).then(|| QueueAttempt {
@@ -335,7 +345,7 @@ pub(crate) struct QueueAttempt {
 }
 
 impl QueueAttempt {
-    /// Returns the identity of a request that no other server executes.
+    /// Returns a random identity, for a request that is never retried through another server.
     pub(crate) fn only() -> Self {
         Self {
             id: WriteId(rand::random()),

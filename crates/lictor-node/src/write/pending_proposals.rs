@@ -127,8 +127,8 @@ impl PendingProposals {
         }
     }
 
-    /// Registers a proposal. Returns its ID and the receiver of its result. `claim` lasts until that result is known,
-    /// even if the caller stops waiting for it.
+    /// Registers a proposal. Returns its ID and the receiver of its result. `claim`, which keeps retries of the write from
+    /// being proposed, is held until that result is known, even if the caller stops waiting for it.
     pub(crate) fn register(
         &self,
         permit: OwnedSemaphorePermit,

@@ -1,7 +1,9 @@
-//! Lets a leader with a short memory of writes consult that of the other servers.
+//! Lets the leader ask the other servers whether a retried write was applied, if its own record of recent writes does not reach
+//! back far enough.
 //!
-//! A client agent sends a write to a server that has just crashed, and gets no response. That server restarts, and becomes
-//! the leader before the agent repeats the write. Only the servers that kept running know whether it was applied.
+//! For example, a client agent sends a write to a server that crashes before it responds. That server restarts with an empty
+//! record, and becomes the leader before the agent retries. Only the servers that kept running know whether the write was
+//! applied.
 
 use std::time::Duration;
 
@@ -19,7 +21,7 @@ use crate::transport::{leader_reply, rpc_kind};
 use crate::write::Proposer;
 use crate::write::deduplication::IdentifiedAttempt;
 
-/// Maximum time that the leader waits for the other servers. The sender of the write then repeats its attempt.
+/// Maximum time that the leader waits for the other servers. The sender of the write then retries.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Another server's response about a write.
@@ -29,13 +31,14 @@ enum Recalled {
     AppliedWithoutResults(ProposeError),
     /// No entry up to this index has the write.
     AbsentThrough(LogIndex),
-    /// The server's memory is too short too, or it has discarded the outcome.
+    /// The server's record of writes does not reach back far enough either, or it has discarded the outcome.
     Forgotten,
     NoResponse,
 }
 
 impl Proposer {
-    /// Returns `attempt` with a later `since` that this server's memory covers, or else the response to the attempt.
+    /// Asks the other servers about `attempt`. If one confirms that the write was not applied up to an index that this server's
+    /// own record covers, returns the attempt with that index as `since`. Otherwise returns the response to the attempt.
     pub(super) async fn recall(
         &self,
         attempt: IdentifiedAttempt,
@@ -46,7 +49,8 @@ impl Proposer {
         let mut responses: FuturesUnordered<_> = others.map(|server| self.ask(server, attempt)).collect();
         let (mut error, mut without_results) = (ProposeError::Unverifiable, None);
         while let Some(recalled) = responses.next().await {
-            // A follower can apply an entry before the leader. The response to a write must not precede it here.
+            // A follower can apply an entry before the leader does. Report the write as applied only once this server has
+            // applied it too, or a read here could miss a write that was acknowledged.
             let applied = self.replica.raft_status.applied_index();
             match recalled {
                 Recalled::Applied(index, outcome) if index <= applied => return Err((index, Ok(outcome))),
@@ -54,7 +58,7 @@ impl Proposer {
                     let since = index.min(applied);
                     return Ok(IdentifiedAttempt { since, ..attempt });
                 }
-                // Another server may still have them.
+                // Keep waiting, because another server may still have the results.
                 Recalled::AppliedWithoutResults(error) => without_results = Some(error),
                 Recalled::Forgotten => {}
                 // That server is unreachable, or is at another index than this one. The sender retries.

@@ -1,7 +1,8 @@
-//! Gets a write to the leader, and repeats it while its outcome is in doubt.
+//! Sends a write to the leader, and retries it until its outcome is known.
 //!
 //! The same loop serves a follower that has lost the leader's response, and a leader that was deposed before its entry was
-//! committed. Below cluster version 2, a write has no identity, and is retried only if it certainly had no effect.
+//! committed. Below cluster version 2, the leader does not deduplicate writes, so a write is retried only if it certainly had
+//! no effect.
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
@@ -15,7 +16,8 @@ use crate::write::deduplication::IdentifiedAttempt;
 use crate::write::pending_proposals::{ProposalResult, ResultDetail};
 use crate::write::{Precondition, Proposer};
 
-/// Pause after a lost attempt. It lets the HTTP server notice a client that has disconnected, and cancel the write.
+/// Pause before retrying a write whose response was lost. It lets the HTTP server notice that the client has disconnected, and
+/// cancel the write.
 const REPEAT_DELAY: Duration = Duration::from_millis(2);
 
 /// A write that this server sends to the leader.
@@ -26,9 +28,10 @@ pub(crate) struct Write<'a> {
     pub(crate) command: Option<&'a Command>,
     pub(crate) detail: ResultDetail,
     pub(crate) precondition: Option<&'a Precondition<'a>>,
-    /// Returns whether the client has gone. It may have sent a newer write, which another attempt would overwrite.
+    /// Returns whether the client has disconnected. The write is then not retried: the client may have sent a newer write,
+    /// which the retry would overwrite.
     pub(crate) is_cancelled: &'a (dyn Fn() -> bool + Sync),
-    /// Whether the caller needs the write in the local state, and reacts by itself if this server lags.
+    /// Whether to wait until this server has applied the write, even if it lags. The caller then handles the lag itself.
     pub(crate) awaits_local_apply: bool,
 }
 
@@ -48,7 +51,8 @@ impl Proposer {
             let command = match self.recheck(write.precondition, checked_at).await {
                 Ok(()) => write.command,
                 Err(ProposeError::NoLeader) => continue,
-                // The write itself may have revoked the permission, for example by deleting its own token.
+                // The permission check now fails, but an earlier attempt may have caused that, for example by deleting its own
+                // token. Send no command, and only ask for the outcome of that attempt.
                 Err(_) if write.attempts.lock().is_in_doubt() => None,
                 Err(error) => return Err(error),
             };
@@ -57,7 +61,8 @@ impl Proposer {
             }
             let (committed, before) = (self.replica.writes_since(), *write.attempts.lock());
             let Some(attempt) = write.attempts.lock().start(committed) else {
-                // An agent has heard from another server that the cluster version has risen. This server learns it soon.
+                // The agent has sent a write ID, because another server told it that the cluster deduplicates writes. This
+                // server has not applied that cluster version yet, so wait and try again.
                 continue;
             };
             let result = self
@@ -66,7 +71,8 @@ impl Proposer {
             let end = classify(&result, &before);
             let verdict = write.attempts.lock().finish(end);
             match (verdict, result) {
-                // The process that has chosen the index retries with a newer one.
+                // The `since` index is too old for the leader. `NoLeader` makes the process that chose it retry with a newer
+                // one.
                 (Verdict::Respond, Err(ProposeError::Unverifiable)) => return Err(ProposeError::NoLeader),
                 (Verdict::Respond, result) => return result,
                 (Verdict::Unknown, _) => return Err(ProposeError::OutcomeUnknown),
@@ -115,11 +121,12 @@ fn classify(result: &ProposalResult, before: &WriteAttempts) -> AttemptEnd {
         }
         Err(ProposeError::OutcomeUnknown) => AttemptEnd::Lost,
         Err(ProposeError::NoLeader) => AttemptEnd::Declined,
-        // A client that is refused can try again, but one that is in doubt cannot.
+        // An earlier attempt may have been applied, so giving up now would report an unknown outcome, which the client cannot
+        // safely retry. Keep retrying through these temporary errors.
         Err(ProposeError::Overloaded | ProposeError::Stopping) if before.is_in_doubt() => {
             AttemptEnd::Declined
         }
-        // The next attempt names a newer index.
+        // No attempt can have been applied, so it is safe to retry with a newer `since` index.
         Err(ProposeError::Unverifiable) if !before.is_in_doubt() && !before.is_relayed() => {
             AttemptEnd::Declined
         }

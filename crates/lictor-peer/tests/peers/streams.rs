@@ -225,10 +225,12 @@ async fn server_that_connects_before_it_is_a_member_is_treated_as_one_afterwards
     assert!(b.peers.health_of(a.id).unwrap().last_contact.is_some());
 }
 
-/// A Raft stream that returned a second after the RPC stream would cause an election.
+/// After an outage, the Raft streams must reconnect about as fast as the RPC stream. If they took a second longer, the follower
+/// would miss heartbeats and start an election.
 #[tokio::test]
 async fn backoff_of_raft_streams_does_not_grow_with_each_ping_timeout() {
-    /// After these four rounds, a growing backoff would delay the Raft streams by at least 150 ms more than the RPC stream.
+    /// The three streams reconnect four times each. After that, a growing backoff would delay the Raft streams by at least 150
+    /// ms more than the RPC stream.
     const EARLY_CONNECTIONS: usize = 12;
     let millis = Duration::from_millis;
     let limits = Limits {
@@ -246,7 +248,8 @@ async fn backoff_of_raft_streams_does_not_grow_with_each_ping_timeout() {
     a.peers
         .set_address(b.id, &relay.local_addr().unwrap().to_string());
 
-    // Each round has the three streams. The relay passes responses only for a while, so pings then time out.
+    // The three streams connect through a relay. It passes responses only for 300 ms, so their pings then time out and they
+    // reconnect.
     let accept = async || {
         let (mut inbound, _) = relay.accept().await.unwrap();
         let mut outbound = TcpStream::connect(b.address).await.unwrap();

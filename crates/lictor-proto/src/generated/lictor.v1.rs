@@ -14,8 +14,8 @@ pub struct Entry {
     /// The lowest cluster version that supports this entry.
     #[prost(uint32, tag = "3")]
     pub required_version: u32,
-    /// The 16 bytes that identify the write in all of its attempts; empty if it is sent only once. Each server remembers
-    /// the outcome under this ID for a while. The state machine does not read it.
+    /// The 16-byte ID that all retries of this write share; empty if the write is never retried. Each server remembers the outcome
+    /// under this ID for a while, so that the leader can recognize a retry. The state machine does not read it.
     #[prost(bytes = "bytes", tag = "4")]
     pub write_id: ::prost::bytes::Bytes,
     /// True if the client asked for the command's effect, or for the reason why it failed.
@@ -167,9 +167,10 @@ pub mod acl_set {
 /// Deletes an ACL object. Succeeds even if the object does not exist.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AclDelete {
-    /// True in a secondary datacenter. An auth method's global tokens then stay, because its namesake in the primary issued them.
+    /// True in a secondary datacenter. Deleting an auth method then keeps the global tokens that name it, because they were issued
+    /// by the primary's auth method of the same name.
     #[prost(bool, tag = "6")]
-    pub keeps_acl_copies: bool,
+    pub keeps_replicated_acls: bool,
     #[prost(oneof = "acl_delete::Row", tags = "1, 2, 3, 4, 5")]
     pub row: ::core::option::Option<acl_delete::Row>,
 }
@@ -199,19 +200,20 @@ pub struct AclBootstrap {
     #[prost(uint64, tag = "2")]
     pub reset_index: u64,
 }
-/// One batch of the changes that make a secondary datacenter's policies, roles and global tokens equal to those of its
-/// primary. Each batch but the last is only stored. The last makes all of them visible.
+/// One batch of the changes that make a secondary datacenter's policies, roles and global tokens equal to those of its primary.
+/// The state machine stages each batch but the last, and applies all of them atomically with the last one.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AclReplicate {
     #[prost(message, optional, tag = "1")]
     pub changes: ::core::option::Option<AclChanges>,
-    /// The number of earlier batches. The first batch discards any that are stored.
+    /// The number of this batch, counted from 0. Batch 0 discards any batches that an interrupted replication has left staged.
     #[prost(uint32, tag = "2")]
     pub batch: u32,
     /// Present only in the last batch.
     #[prost(message, optional, tag = "3")]
     pub source: ::core::option::Option<AclSource>,
-    /// `MetaRow.restored_index` of the state for which the changes were computed. The command fails in any other.
+    /// `MetaRow.restored_index` of the state for which the changes were computed. The command fails if a snapshot has been
+    /// restored since then, because the changes no longer fit the state.
     #[prost(uint64, tag = "4")]
     pub restored_index: u64,
 }
@@ -239,7 +241,7 @@ pub struct AclStagedRow {
     #[prost(message, optional, tag = "2")]
     pub changes: ::core::option::Option<AclChanges>,
 }
-/// The cluster from which the global ACL objects were copied.
+/// The cluster from which the global ACL objects were replicated.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AclSource {
     #[prost(string, tag = "1")]
@@ -247,7 +249,8 @@ pub struct AclSource {
     /// 16 bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub cluster_id: ::prost::bytes::Bytes,
-    /// True if this cluster has written or deleted a global object itself since, for example after a promotion.
+    /// True if this cluster has written or deleted a global object itself since the last replication, for example after an
+    /// operator made it the primary.
     #[prost(bool, tag = "3")]
     pub is_modified: bool,
 }
@@ -347,17 +350,17 @@ pub struct KvHistoryTick {
     #[prost(uint64, tag = "2")]
     pub applied_index: u64,
 }
-/// Advances the cluster clock, which records how long key TTLs, lock-delays and failures of nodes have lasted. Requires
-/// cluster version 2.
+/// Advances the cluster clock, a replicated count of elapsed milliseconds. Key TTLs, lock-delays and the failures of nodes
+/// record its value when they start, so that their age survives restarts. Requires cluster version 2.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClockTick {
-    /// The clock's reading that the leader had applied. The command has no effect if the clock has moved since.
+    /// The value of the cluster clock when the leader proposed this tick. The tick has no effect if the clock has changed since.
     #[prost(uint64, tag = "1")]
     pub from_ms: u64,
-    /// The time on the leader's clock since that reading.
+    /// The time that has passed on the leader's monotonic clock since the cluster clock reached `from_ms`.
     #[prost(uint64, tag = "2")]
     pub elapsed_ms: u64,
-    /// The part of that time during which there was no leader. It does not count against failed nodes.
+    /// The part of `elapsed_ms` during which there was no leader. It does not count towards the deregistration of failed nodes.
     #[prost(uint64, tag = "3")]
     pub leaderless_ms: u64,
 }
@@ -388,8 +391,8 @@ pub struct KvLockEnqueue {
     /// lock queue.
     #[prost(bytes = "bytes", tag = "2")]
     pub request_id: ::prost::bytes::Bytes,
-    /// The IDs of earlier attempts of this request, which other servers may have proposed. The new waiter replaces
-    /// theirs. Requires cluster version 2.
+    /// The request IDs of earlier attempts of this request. A client agent that retries through another server may have left a
+    /// waiter in the queue under one of them. The new waiter replaces that waiter. Requires cluster version 2.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub earlier_request_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
@@ -517,10 +520,11 @@ pub struct SessionSilence {
     pub ms: u64,
     #[prost(enumeration = "SilenceStart", tag = "2")]
     pub since: i32,
-    /// With SILENCE_START_TAKEOVER: the least time for which the cluster had no leader before. 0 if it was short or is unknown.
+    /// With SILENCE_START_TAKEOVER: a lower bound of how long the cluster had no leader before the current leader took over. 0 if
+    /// that time was short or is unknown.
     #[prost(uint64, tag = "3")]
     pub outage_ms: u64,
-    /// The least time for which the leader was stalled during the silence, or 0.
+    /// A lower bound of how long the leader was stalled while the session was not renewed; 0 if it did not stall.
     #[prost(uint64, tag = "4")]
     pub stall_ms: u64,
 }
@@ -577,7 +581,7 @@ pub struct SessionEnding {
     pub lock_delay_ms: u64,
     #[prost(enumeration = "SessionBehavior", tag = "16")]
     pub behavior: i32,
-    /// Set if the session held no lock any more, because the key of its last one had been deleted.
+    /// Set if the session had lost its last lock before it ended, because a client deleted the lock's key.
     #[prost(message, optional, tag = "17")]
     pub deleted_lock: ::core::option::Option<DeletedLock>,
 }
@@ -597,7 +601,8 @@ pub struct LockEnding {
     /// The session ID (16 bytes).
     #[prost(bytes = "bytes", tag = "2")]
     pub session: ::prost::bytes::Bytes,
-    /// The start of the session's name, and its node. Both are empty if the session has ended, or its node has a huge name.
+    /// The session's name, truncated, and its node. Both are empty if the session has already ended, or if the node's name is too
+    /// long to record.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
@@ -670,9 +675,10 @@ pub struct Restore {
     /// SHA-256 digest of the snapshot file.
     #[prost(bytes = "bytes", tag = "1")]
     pub sha256: ::prost::bytes::Bytes,
-    /// True in a secondary datacenter, whose copies of the primary's ACL objects then stay as they are.
+    /// True in a secondary datacenter. The restore then keeps the ACL objects that were replicated from the primary, and ignores
+    /// the snapshot's policies, roles and global tokens.
     #[prost(bool, tag = "2")]
-    pub keeps_acl_copies: bool,
+    pub keeps_replicated_acls: bool,
 }
 /// Creates a prepared query, or replaces the one with the same ID.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -706,8 +712,8 @@ pub struct FairLockAcquire {
     /// immediately.
     #[prost(bool, tag = "5")]
     pub no_wait: bool,
-    /// The IDs of earlier attempts of this request, which other servers may have proposed. The request shares their
-    /// entry. Requires cluster version 2.
+    /// The request IDs of earlier attempts of this request. A client agent that retries through another server may have left a
+    /// queue entry under one of them. This request then reuses that entry. Requires cluster version 2.
     #[prost(bytes = "bytes", repeated, tag = "7")]
     pub earlier_request_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
@@ -902,7 +908,7 @@ pub struct LockDelayRow {
     pub set_index: u64,
     #[prost(uint64, tag = "3")]
     pub delay_ms: u64,
-    /// The cluster clock's reading at the start of the lock-delay.
+    /// The value of the cluster clock (see ClockTick) when the lock-delay started.
     #[prost(uint64, tag = "4")]
     pub started_ms: u64,
 }
@@ -915,7 +921,7 @@ pub struct KvTtlRow {
     pub set_index: u64,
     #[prost(uint64, tag = "3")]
     pub ttl_ms: u64,
-    /// The cluster clock's reading at the start of the TTL.
+    /// The value of the cluster clock (see ClockTick) when the TTL started.
     #[prost(uint64, tag = "4")]
     pub started_ms: u64,
 }
@@ -974,7 +980,8 @@ pub struct NodeRow {
     /// Set if the node belongs to a client agent, whose liveness the leader monitors.
     #[prost(message, optional, tag = "60")]
     pub client: ::core::option::Option<ClientAgent>,
-    /// Only CoordinateSet changes it; a registration keeps the stored one. Requires cluster version 2.
+    /// The node's network coordinate. Only CoordinateSet changes it; a registration keeps the stored one. Requires cluster version
+    /// 2.
     #[prost(message, optional, tag = "61")]
     pub coordinate: ::core::option::Option<Coordinate>,
 }
@@ -1132,7 +1139,8 @@ pub struct CheckRow {
     /// Whether the service's tags are an empty list, as opposed to JSON null.
     #[prost(bool, tag = "17")]
     pub service_tags_empty: bool,
-    /// For a critical serfHealth check, the cluster clock's reading at the failure. The state machine sets it.
+    /// For a critical serfHealth check, the value of the cluster clock (see ClockTick) when the node failed. The state machine
+    /// sets it.
     #[prost(uint64, tag = "18")]
     pub failed_at_ms: u64,
 }
@@ -1340,10 +1348,10 @@ pub struct MetaRow {
     /// The index of the last ACL bootstrap; 0 if ACLs have never been bootstrapped.
     #[prost(uint64, tag = "80")]
     pub acl_bootstrap_index: u64,
-    /// The reading of the cluster clock; 0 before its first tick.
+    /// The value of the cluster clock (see ClockTick); 0 before its first tick.
     #[prost(uint64, tag = "81")]
     pub clock_ms: u64,
-    /// Present if the global ACL objects were copied from another datacenter.
+    /// Present if the global ACL objects were replicated from another datacenter.
     #[prost(message, optional, tag = "82")]
     pub acl_source: ::core::option::Option<AclSource>,
 }
@@ -1519,7 +1527,7 @@ impl SilenceStart {
 pub enum LockEndReason {
     Released = 0,
     KeyDeleted = 1,
-    /// The SessionEnding has the cause.
+    /// The holder's session ended. The SessionEnding of that session gives the reason.
     SessionEnded = 2,
 }
 impl LockEndReason {
@@ -1650,7 +1658,7 @@ pub struct PeerHello {
     /// On a connection with certificates, the proof that the sender holds a cluster key; empty if it has none.
     #[prost(bytes = "bytes", tag = "10")]
     pub key_proof: ::prost::bytes::Bytes,
-    /// A random number that identifies the process. Copies of a data directory differ only in this number.
+    /// A random number that identifies the process. Clones of a data directory differ only in this number.
     #[prost(uint64, tag = "11")]
     pub process_id: u64,
 }
@@ -1854,20 +1862,22 @@ pub struct ServerHealthReport {
     #[prost(enumeration = "PromotionBlocker", tag = "8")]
     pub promotion_blocker: i32,
 }
-/// A command for the leader that its sender may repeat.
+/// A command that a server forwards to the leader, with the fields by which the leader recognizes a retry.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeRequest {
-    /// An encoded `Entry` with a write ID. Without a command, the request only asks for the remembered outcome.
+    /// An encoded `Entry` with a write ID. If it has no command, the request only asks for the outcome of an earlier attempt.
     #[prost(bytes = "bytes", tag = "1")]
     pub entry: ::prost::bytes::Bytes,
-    /// A log index that was committed before the first attempt was sent. No attempt can have an entry up to it.
+    /// A log index that was committed before the first attempt was sent. If the write is in the log, its entry is above this
+    /// index.
     #[prost(uint64, tag = "2")]
     pub since: u64,
-    /// True if another attempt may have arrived, or may still arrive.
+    /// True if this is a retry, and an earlier attempt may have reached a leader or may still reach one.
     #[prost(bool, tag = "3")]
     pub is_repeat: bool,
 }
-/// The leader's question about a write that is older than its own memory of writes.
+/// Asks another server whether it has applied a write. The leader sends this for a retry that is older than the leader's own
+/// record of recent writes, for example after a restart.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecallRequest {
     /// As in `Entry`.
@@ -2087,7 +2097,8 @@ pub struct RenewReply {
     #[prost(message, optional, tag = "5")]
     pub session: ::core::option::Option<SessionRow>,
 }
-/// Part of a deposed leader's timers, for its successor.
+/// The remaining TTLs of sessions and lock queue entries, which a deposed leader sends to the new leader so that they do not
+/// start again in full. Many timers are split over several messages.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TimerHandover {
     /// The term in which the sender was the leader.
@@ -2099,7 +2110,8 @@ pub struct TimerHandover {
     /// The client-visible index of the last snapshot restore that the sender had applied; 0 if none.
     #[prost(uint64, tag = "3")]
     pub restored_index: u64,
-    /// The time since the sender was last verified as the leader. All other durations were measured then.
+    /// The time since a quorum last confirmed the sender's leadership. The other durations in this message were measured at that
+    /// moment.
     #[prost(uint64, tag = "4")]
     pub age_ms: u64,
     #[prost(message, repeated, tag = "5")]
@@ -2222,18 +2234,18 @@ pub struct Hello {
     /// The time since the sending process started.
     #[prost(uint64, tag = "7")]
     pub uptime_ms: u64,
-    /// True if the sender knows that it is a copy of another running server.
+    /// True if the sender knows that it is a clone of another running server.
     #[prost(bool, tag = "8")]
-    pub is_duplicate: bool,
+    pub is_clone: bool,
     /// True if the sending process has had a leader.
     #[prost(bool, tag = "9")]
     pub has_had_leader: bool,
     /// True if a majority of the voters accepts the sending process.
     #[prost(bool, tag = "10")]
     pub has_quorum: bool,
-    /// The `incarnation` of a running copy of the sender, which must serve nothing.
+    /// The `incarnation` of a running clone of the sender, which must serve nothing.
     #[prost(uint64, optional, tag = "11")]
-    pub duplicate_incarnation: ::core::option::Option<u64>,
+    pub clone_incarnation: ::core::option::Option<u64>,
     /// True if the sender bootstrapped alone, and the receiver is at one of its join addresses. A receiver without
     /// `bootstrap_expect` may then join the sender's cluster.
     #[prost(bool, tag = "12")]
@@ -2253,7 +2265,7 @@ pub struct Hello {
 pub struct ProbeRequest {
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// The leader's applied index, by which the member notices that it lags.
+    /// The leader's applied index. The member compares it with its own to detect that it lags.
     #[prost(uint64, tag = "2")]
     pub applied: u64,
 }
@@ -2360,9 +2372,9 @@ pub struct ValueRequest {
 pub struct ValueReply {
     #[prost(bytes = "bytes", tag = "1")]
     pub value: ::prost::bytes::Bytes,
-    /// The server has no such value, or its copy is corrupt too.
+    /// The server has no such value, or its replica is corrupt too.
     #[prost(bool, tag = "2")]
-    pub has_no_copy: bool,
+    pub has_no_replica: bool,
 }
 /// The condition of the values on one server's disk.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2441,9 +2453,9 @@ pub struct AgentHeartbeat {
     /// The time since a leader first accepted this process; 0 if none has.
     #[prost(uint64, tag = "6")]
     pub held_for_ms: u64,
-    /// True if the leader has found that this process is a copy of another running agent.
+    /// True if the leader has found that this process is a clone of another running agent.
     #[prost(bool, tag = "7")]
-    pub is_duplicate: bool,
+    pub is_clone: bool,
     /// True if the agent has lost its cluster. The receiver then refuses it unless the catalog has its name and ID.
     #[prost(bool, tag = "8")]
     pub needs_registration: bool,
@@ -2469,13 +2481,13 @@ pub struct AgentAlive {
     /// As in `AgentHeartbeat`.
     #[prost(uint64, tag = "4")]
     pub held_for_ms: u64,
-    /// True if the process is a known copy.
+    /// True if the process is a known clone.
     #[prost(bool, tag = "5")]
-    pub is_duplicate: bool,
+    pub is_clone: bool,
     /// True if this is not a heartbeat, but the process has closed its connection.
     #[prost(bool, tag = "6")]
     pub has_disconnected: bool,
-    /// True if the node has failed or is not in the catalog. Only then can a known copy take it over.
+    /// True if the node has failed or is not in the catalog. Only then can a known clone take it over.
     #[prost(bool, tag = "7")]
     pub is_node_vacant: bool,
     /// As in `AgentHeartbeat`.
@@ -2506,7 +2518,7 @@ pub struct AgentAliveReply {
     pub is_refused: bool,
     /// Whether two processes with this node name have certainly run at the same time.
     #[prost(bool, tag = "2")]
-    pub has_duplicate: bool,
+    pub has_clone: bool,
     /// The address of the other process, if there is one and the leader knows it.
     #[prost(string, tag = "3")]
     pub other_address: ::prost::alloc::string::String,
@@ -2530,7 +2542,7 @@ pub struct AgentHeartbeatReply {
     pub replaced_at: u64,
     #[prost(uint64, tag = "6")]
     pub node_index: u64,
-    /// The catalog rows of the agent's node. Absent if the agent's copy is up to date.
+    /// The catalog rows of the agent's node. Absent if the agent's cached rows are up to date.
     #[prost(message, optional, tag = "7")]
     pub rows: ::core::option::Option<NodeRows>,
     /// The cluster's keyring, primary key first. Empty if the client agent's keyring is up to date.
@@ -2539,25 +2551,25 @@ pub struct AgentHeartbeatReply {
     /// The requested user events, oldest first, in the encoding in which servers broadcast them.
     #[prost(bytes = "bytes", repeated, tag = "9")]
     pub events: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// True if the agent's copy is outdated, but the rows are too large for this response. The agent fetches them
-    /// over a stream.
+    /// True if the agent's cached rows are outdated, but the new rows are too large for this response. The agent fetches them over
+    /// a stream.
     #[prost(bool, tag = "10")]
     pub rows_omitted: bool,
     /// The reason why the agent may not use its node name or ID. If set, the fields above are empty.
     #[prost(string, tag = "11")]
     pub refusal: ::prost::alloc::string::String,
-    /// The address of another running process with the agent's identity, or empty. With a refusal, that process is the
-    /// original. Otherwise it is a copy.
+    /// The address of another running process with the agent's identity, or empty. With a refusal, that process is the original.
+    /// Otherwise it is a clone.
     #[prost(string, tag = "12")]
-    pub duplicate_address: ::prost::alloc::string::String,
+    pub clone_address: ::prost::alloc::string::String,
     /// The number of live client agents in the cluster. The more there are, the more they spread their connection attempts.
     #[prost(uint32, tag = "13")]
     pub agents: u32,
     /// True if the responder has no room for further connections of HTTP clients and agents.
     #[prost(bool, tag = "14")]
     pub is_full: bool,
-    /// A committed log index, from which the agent's writes count. Present only if the cluster applies a repeated
-    /// write at most once, which requires cluster version 2.
+    /// A recent committed log index. The agent sends it as `since` with its next writes, so that the leader can recognize their
+    /// retries. Present only if the cluster deduplicates writes, which requires cluster version 2.
     #[prost(uint64, optional, tag = "15")]
     pub writes_since: ::core::option::Option<u64>,
     /// True if the responder trails the leader by more than half a second.
@@ -2601,9 +2613,10 @@ pub struct ResolveTokenReply {
     /// True if the token and its policies are too large for this response. The agent fetches them over a stream.
     #[prost(bool, tag = "4")]
     pub token_omitted: bool,
-    /// The name of the primary datacenter, if its ACLs have not been copied yet. The agent must then deny every request.
+    /// The name of the primary datacenter, if its ACLs have not been replicated to this one yet. The agent must then deny every
+    /// request.
     #[prost(string, tag = "5")]
-    pub uncopied_primary: ::prost::alloc::string::String,
+    pub unreplicated_primary: ::prost::alloc::string::String,
 }
 /// The catalog lookup behind a DNS query. A client agent sends it to its upstream server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2626,7 +2639,8 @@ pub struct DnsLookup {
     /// The datacenter that executes the lookup; empty for the receiver's own.
     #[prost(string, tag = "11")]
     pub datacenter: ::prost::alloc::string::String,
-    /// The log index of a client agent's last write at the leader, for which a stale lookup waits briefly; 0 if there is none.
+    /// The log index of the last write that the client agent sent directly to the leader; 0 if there is none. A stale lookup waits
+    /// briefly until the server has applied it, so that the agent's clients see their own writes.
     #[prost(uint64, tag = "12")]
     pub last_write_index: u64,
     #[prost(oneof = "dns_lookup::Subject", tags = "1, 2, 3, 4, 10")]
@@ -2681,8 +2695,8 @@ pub struct DnsLookupReply {
     /// The Unix time at which the token that authorized the lookup expires, or 0 for never.
     #[prost(uint64, tag = "9")]
     pub token_expires_ns: u64,
-    /// The datacenter of the instances, if it is not the sender's own. A server of release 0.1.0 ignores the datacenter of a
-    /// lookup, and the agent notices that by the lack of this field.
+    /// The datacenter of the instances, if it is not the sender's own. A server of release 0.1.0 ignores `DnsLookup.datacenter`
+    /// and returns its own instances. The agent detects that because this field is then empty.
     #[prost(string, tag = "10")]
     pub datacenter: ::prost::alloc::string::String,
 }
@@ -2809,21 +2823,21 @@ pub struct MemberSettings {
     /// The peers that a server trusts more than an operator may expect, as an identifier; empty if there are none.
     #[prost(string, tag = "7")]
     pub peer_weakness: ::prost::alloc::string::String,
-    /// The member's own address and that of a running copy of it, as host:port. Both are empty if no copy is known.
+    /// The member's own address and that of a running clone of it, as host:port. Both are empty if no clone is known.
     #[prost(string, tag = "8")]
     pub address: ::prost::alloc::string::String,
     #[prost(string, tag = "9")]
-    pub duplicate_address: ::prost::alloc::string::String,
+    pub clone_address: ::prost::alloc::string::String,
     /// Lictor's own version.
     #[prost(string, tag = "10")]
     pub version: ::prost::alloc::string::String,
-    /// A server's observations of each other datacenter.
+    /// On a server, the state of its connection to each other datacenter.
     #[prost(message, repeated, tag = "11")]
     pub datacenters: ::prost::alloc::vec::Vec<DatacenterContact>,
     /// The addresses in a server's `retry_join_wan` that lead to no known datacenter.
     #[prost(message, repeated, tag = "12")]
     pub wan_join_failures: ::prost::alloc::vec::Vec<WanJoinFailure>,
-    /// The datacenter from which a server copies ACLs; empty if it has its own.
+    /// The datacenter from which a server replicates ACLs; empty if its datacenter is the primary.
     #[prost(string, tag = "13")]
     pub acl_primary: ::prost::alloc::string::String,
 }
@@ -2885,7 +2899,7 @@ pub struct NodeRows {
 pub struct SessionEndingList {
     #[prost(message, repeated, tag = "1")]
     pub endings: ::prost::alloc::vec::Vec<SessionEnding>,
-    /// The last ending of each recently used KV lock.
+    /// For each recently used KV lock, how its last holder stopped holding it.
     #[prost(message, repeated, tag = "2")]
     pub lock_endings: ::prost::alloc::vec::Vec<LockEnding>,
 }
@@ -2900,7 +2914,7 @@ pub struct DatacenterRow {
     /// The index in that cluster's log as of which `servers` is known.
     #[prost(uint64, tag = "3")]
     pub index: u64,
-    /// Its servers, including the latest that have left.
+    /// The datacenter's servers, including those that have left most recently.
     #[prost(message, repeated, tag = "4")]
     pub servers: ::prost::alloc::vec::Vec<WanServer>,
     /// True if all servers have left and an operator has confirmed that. Another cluster may then take the name.
@@ -2918,7 +2932,8 @@ pub struct WanServer {
     /// The node ID as a UUID string.
     #[prost(string, tag = "3")]
     pub node_id: ::prost::alloc::string::String,
-    /// The address that other datacenters dial, as host:port. In a description, it is empty if the sender does not know it.
+    /// The address that other datacenters dial, as host:port. In a `DatacenterDescription`, it is empty if the sender does not
+    /// know it.
     #[prost(string, tag = "4")]
     pub address: ::prost::alloc::string::String,
     /// The server RPC port, for display only.
@@ -2936,7 +2951,8 @@ pub struct WanAddress {
     #[prost(string, tag = "2")]
     pub address: ::prost::alloc::string::String,
 }
-/// A server's description of its own datacenter. The receiver takes the first three fields from the handshake.
+/// The list of a datacenter's servers, which one of them sends to other datacenters. The receiver does not trust the first three
+/// fields, and overwrites them with the values from the connection's handshake.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DatacenterDescription {
     #[prost(string, tag = "1")]
@@ -2955,7 +2971,7 @@ pub struct DatacenterDescription {
     /// The Raft IDs of the members with which the sender has lost contact.
     #[prost(uint64, repeated, tag = "6")]
     pub unreachable: ::prost::alloc::vec::Vec<u64>,
-    /// True if the sender has left, although it remains a member because it is the last voter.
+    /// True if the sender has left its cluster. The last voter cannot be removed from Raft, so it is still listed in `servers`.
     #[prost(bool, tag = "7")]
     pub is_leaving: bool,
 }
@@ -2994,22 +3010,23 @@ pub struct WanRemoval {
     #[prost(bool, tag = "3")]
     pub prune: bool,
 }
-/// The periodic request of a server to a server of another datacenter.
+/// The heartbeat that a server sends to a server of another datacenter. The two also exchange their lists of servers with it.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WanGreeting {
-    /// The digest of the last reply whose description the sender has stored; 0 if there is none.
+    /// `WanGreetingReply.digest` of the last reply whose description the sender has stored; 0 if there is none.
     #[prost(fixed64, tag = "1")]
     pub known_digest: u64,
-    /// Present until the receiver has stored it.
+    /// The servers of the sender's datacenter. They are sent with every greeting until the receiver has stored them.
     #[prost(message, optional, tag = "2")]
     pub description: ::core::option::Option<DatacenterDescription>,
-    /// True if the receiver delays its reply until it has stored the description.
+    /// True if the receiver delays its reply until it has stored `description` through its Raft log.
     #[prost(bool, tag = "3")]
     pub awaits_record: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WanGreetingReply {
-    /// Identifies the description, without its index, and the hints. Both are omitted if the sender knows this digest.
+    /// A hash of `description`, without its index, and of `hints`. Both fields are omitted if the hash equals the greeting's
+    /// `known_digest`.
     #[prost(fixed64, tag = "1")]
     pub digest: u64,
     #[prost(message, optional, tag = "2")]
@@ -3018,10 +3035,11 @@ pub struct WanGreetingReply {
     pub hints: ::prost::alloc::vec::Vec<WanHint>,
     #[prost(bool, tag = "4")]
     pub has_leader: bool,
-    /// A recent committed index, for the identities of forwarded writes.
+    /// A recent committed index of the responder's datacenter. Writes that are forwarded there carry it as `since`, so that their
+    /// retries can be recognized.
     #[prost(uint64, optional, tag = "5")]
     pub writes_since: ::core::option::Option<u64>,
-    /// True if the next greeting must have a description.
+    /// True if the responder has not stored the sender's description, which the next greeting must therefore include.
     #[prost(bool, tag = "6")]
     pub wants_description: bool,
 }
@@ -3041,22 +3059,25 @@ pub struct WritesSinceReply {
     #[prost(uint64, optional, tag = "1")]
     pub writes_since: ::core::option::Option<u64>,
 }
-/// A message from a secondary datacenter's leader to a server of the primary. Only the first has a token and digests.
+/// A message on the ACL replication stream, from a secondary datacenter's leader to a server of the primary. Only the stream's
+/// first message has `token` and `digests`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AclCopyRequest {
+pub struct AclReplicaRequest {
     /// The secret of the replication token.
     #[prost(string, tag = "1")]
     pub token: ::prost::alloc::string::String,
-    /// The digest of each bucket of the secondary's objects, concatenated.
+    /// The secondary's global ACL objects are divided into 256 buckets by ID. This is the digest of each bucket, concatenated.
     #[prost(bytes = "bytes", tag = "2")]
     pub digests: ::prost::bytes::Bytes,
-    /// Increases whenever a request in the secondary waits for a current copy.
+    /// A counter that increases whenever a request in the secondary waits for replication to catch up. The primary echoes it with
+    /// the next state that it reads, which tells the secondary that this state is newer than the request.
     #[prost(uint64, tag = "3")]
     pub barrier: u64,
 }
-/// A part of a change set, which turns the objects that the secondary has received so far into one state of the primary.
+/// One message of a change set. A whole change set updates the ACL objects that the secondary has received so far to the
+/// primary's state at one moment.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct AclCopyReply {
+pub struct AclReplicaReply {
     /// Present if the server ends the stream.
     #[prost(message, optional, tag = "1")]
     pub error: ::core::option::Option<AclReplicationError>,
@@ -3067,14 +3088,14 @@ pub struct AclCopyReply {
     pub changes: ::core::option::Option<AclChanges>,
     /// Present in the last part. A change set without changes is a heartbeat.
     #[prost(message, optional, tag = "4")]
-    pub end: ::core::option::Option<AclCopyEnd>,
+    pub end: ::core::option::Option<AclReplicaEnd>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AclCopyEnd {
+pub struct AclReplicaEnd {
     /// The digest of all objects after the changes.
     #[prost(bytes = "bytes", tag = "1")]
     pub digest: ::prost::bytes::Bytes,
-    /// The last `AclCopyRequest.barrier` that arrived before the state was read.
+    /// The last `AclReplicaRequest.barrier` that the primary had received when it read its state.
     #[prost(uint64, tag = "2")]
     pub barrier: u64,
     /// The primary's indexes of the last change to a policy or role, and to a token.
@@ -3093,9 +3114,9 @@ pub struct AclReplicationError {
 /// A request to the leader of a secondary datacenter.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AclReplicationRequest {
-    /// True if the leader delays its reply until it has a copy that is newer than the request.
+    /// True if the leader delays its reply until it has replicated a state of the primary that is newer than the request.
     #[prost(bool, tag = "1")]
-    pub awaits_copy: bool,
+    pub awaits_replication: bool,
     /// The ID of the primary's cluster, if an operator confirms it.
     #[prost(bytes = "bytes", tag = "2")]
     pub confirmed_cluster: ::prost::bytes::Bytes,
@@ -3111,13 +3132,13 @@ pub struct AclReplicationStatus {
     pub last_error: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
     pub last_error_ns: u64,
-    /// The Unix time in nanoseconds at which the copy was last known to be current; 0 if never.
+    /// The Unix time in nanoseconds at which the replicated ACLs were last known to be current; 0 if never.
     #[prost(uint64, tag = "4")]
     pub last_success_ns: u64,
-    /// The time since then, or else since the election.
+    /// The time since `last_success_ns`, or since the leader's election if replication has not succeeded yet.
     #[prost(uint64, tag = "5")]
     pub lag_ms: u64,
-    /// As in `AclCopyEnd`.
+    /// As in `AclReplicaEnd`.
     #[prost(uint64, tag = "6")]
     pub policies_index: u64,
     #[prost(uint64, tag = "7")]
@@ -3125,9 +3146,10 @@ pub struct AclReplicationStatus {
     /// The ID of the cluster that an operator must confirm; empty if there is none.
     #[prost(bytes = "bytes", tag = "8")]
     pub unconfirmed_cluster: ::prost::bytes::Bytes,
-    /// With `awaits_copy`, the log index that has the copy. Absent if the copy has not arrived.
+    /// With `awaits_replication`, the log index at which the replicated ACLs are visible. Absent if replication failed or timed
+    /// out.
     #[prost(uint64, optional, tag = "9")]
-    pub copied_at: ::core::option::Option<u64>,
+    pub replicated_at: ::core::option::Option<u64>,
 }
 /// The reason why autopilot has not promoted a learner yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -3192,7 +3214,8 @@ pub enum RefusalKind {
     ResultsTooLarge = 80,
     /// The command was applied, but the leader cannot read a value in its results.
     ResultsUnavailable = 81,
-    /// The leader does not remember all writes after the request's `since` index, so it proposed nothing.
+    /// The leader cannot tell whether the write has already been applied, because its record of recent writes does not reach back
+    /// to the request's `since` index. It has proposed nothing.
     Unverifiable = 82,
 }
 impl RefusalKind {
@@ -3371,9 +3394,9 @@ pub enum AclReplicationCause {
     Unreachable = 1,
     /// The secondary's leader has no replication token.
     NoToken = 2,
-    /// The primary refuses the token or the link, or is no primary.
+    /// The primary refuses the token or the connection, or is not configured as a primary.
     Refused = 3,
-    /// An operator must confirm the primary's cluster.
+    /// Replication would overwrite ACLs that did not come from the primary's cluster, so an operator must confirm it first.
     Unconfirmed = 4,
     /// A global token has the accessor ID or the secret of a local one.
     Conflict = 5,

@@ -47,19 +47,11 @@ impl Object {
     }
 
     /// Takes a string field. Returns an empty string if it is absent.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`DecodeError::WrongType`] if the value is not a string.
     pub fn string(&mut self, name: &str) -> Result<String, DecodeError> {
         string(self.take(name).unwrap_or_default(), name)
     }
 
     /// Takes a string field that has several alias names. Returns the first non-empty value.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`DecodeError::WrongType`] if a value is not a string.
     pub fn first_string(&mut self, names: &[&str]) -> Result<String, DecodeError> {
         let mut first = String::new();
         for name in names {
@@ -72,19 +64,11 @@ impl Object {
     }
 
     /// Takes a boolean field. Returns `false` if it is absent.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`DecodeError::WrongType`] if the value is not a boolean.
     pub fn flag(&mut self, name: &str) -> Result<bool, DecodeError> {
         flag(&self.take(name).unwrap_or_default(), name)
     }
 
     /// Takes an integer field. Returns 0 if it is absent.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`DecodeError::WrongType`] if the value is not an integer or is out of range for `N`.
     pub fn number<N: TryFrom<i128> + Default>(&mut self, name: &str) -> Result<N, DecodeError> {
         number(&self.take(name).unwrap_or_default(), name)
     }
@@ -113,19 +97,11 @@ impl Object {
     }
 
     /// Takes a list of strings. Returns `None` if the field is absent.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`DecodeError::WrongType`] if the value is not a list of strings.
     pub fn strings(&mut self, name: &str) -> Result<Option<Vec<String>>, DecodeError> {
         strings(self.take(name).unwrap_or_default(), name)
     }
 
     /// Takes a map of strings. Returns `None` if the field is absent.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`DecodeError::WrongType`] if the value is not a map of strings.
     pub fn string_map(&mut self, name: &str) -> Result<Option<BTreeMap<String, String>>, DecodeError> {
         self.map(name, string)
     }
@@ -151,10 +127,6 @@ impl Object {
     }
 
     /// Takes a list of objects, skipping `null` entries. Returns an empty list if the field is absent.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`DecodeError::WrongType`] if the value is not a list of objects.
     pub fn objects(&mut self, name: &str) -> Result<Vec<Self>, DecodeError> {
         let items = list(self.take(name).unwrap_or_default(), name)?;
         items.into_iter().map(|item| Self::new(item, name)).collect()

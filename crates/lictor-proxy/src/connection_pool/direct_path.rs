@@ -1,4 +1,5 @@
-//! A client agent's connection to the leader, which saves a round trip for the requests that only the leader can answer.
+//! The *direct path*: a client agent's extra connection to the leader. Requests that only the leader can answer use it
+//! instead of the agent's upstream server, which saves a round trip.
 //!
 //! ```text
 //! closed ── two requests ──> opening: random delay, dial ──> open ── idle, or another leader ──> closed
@@ -28,8 +29,8 @@ use super::{
 const CLASS: RequestClass = RequestClass::Small;
 /// How long requests wait on a silent connection before the agent pings the leader.
 const PING_AFTER: Duration = Duration::from_millis(100);
-/// How long a ping may take on a link without delay. The requests of a paused leader thus move at about the time at which its
-/// successor is elected.
+/// Timeout of a ping to the leader, before the allowance for a slow link. If the leader is paused, its requests thus
+/// move to the upstream server at about the time at which a new leader is elected.
 const PING_TIMEOUT: Duration = Duration::from_millis(400);
 /// The most that a slow link adds to [`PING_TIMEOUT`].
 const PING_ALLOWANCE_MAX: Duration = Duration::from_secs(1);
@@ -37,7 +38,7 @@ const PING_ALLOWANCE_MAX: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// The state of the path.
+/// The state of a client agent's direct connection to the leader.
 #[derive(Debug, Default)]
 pub(super) struct DirectPath {
     phase: Phase,
@@ -52,7 +53,7 @@ enum Phase {
     Open(Arc<PooledConn>, Arc<Signals>),
 }
 
-/// The state that the task of a connection shares with its requests.
+/// The signals between the task that drives the connection to the leader and the requests that use it.
 #[derive(Debug, Default)]
 struct Signals {
     /// Notified by each request.
@@ -65,7 +66,7 @@ struct Signals {
 #[derive(Debug, Default)]
 struct DialSchedule {
     last_request: Option<Instant>,
-    /// The leader at which the path has last failed, the time, and the delay until the next attempt.
+    /// The last failure to use the direct path: the leader's ID, the time, and the delay before that leader is dialed again.
     failure: Option<(RaftId, Instant, Duration)>,
 }
 
@@ -76,14 +77,15 @@ struct Driver {
     leader: RaftId,
     signals: Arc<Signals>,
     usage: Arc<ConnUsage>,
-    /// Whether this task has yet to close the path.
+    /// True until this task has closed the path. It keeps the task from closing a newer connection afterwards.
     is_current: AtomicBool,
 }
 
 impl ConnPool {
-    /// Acquires a permit at the leader if the direct path is open and has room. Otherwise may open the path for later requests.
+    /// Acquires a stream on the connection to the leader, if that is open and has capacity. If it is closed, may start
+    /// to open it for later requests.
     ///
-    /// The request must continue at the upstream server if the token is cancelled before its response has arrived.
+    /// If the returned token is cancelled before the response arrives, the caller must retry the request at the upstream server.
     pub(crate) fn acquire_direct(self: &Arc<Self>) -> Option<(StreamPermit, CancellationToken)> {
         let leader = self.destination.direct_leader()?;
         let path = &mut *self.direct.lock();
@@ -93,8 +95,8 @@ impl ConnPool {
             }
             Phase::Open(conn, signals) => {
                 let has_room = conn.usage.open() < self.limits(CLASS).streams as usize;
-                // Acquiring a permit at the upstream server keeps that connection open too. Otherwise, all agents would have to
-                // dial their servers at once when the leader fails.
+                // `try_acquire` marks the connection to the upstream server as used, so that it is not closed as idle.
+                // Otherwise all agents would have to dial their upstream servers at once when the leader fails.
                 if conn.server == leader && has_room && self.try_acquire(CLASS).is_some() {
                     signals.used.notify_one();
                     return Some((self.permit_on(conn), signals.abandoned.clone()));
@@ -113,8 +115,8 @@ impl ConnPool {
 }
 
 impl DialSchedule {
-    /// Records a request that finds the path closed, and returns whether to dial. A connection would idle out before the next
-    /// request of an agent that sends them more rarely.
+    /// Records a request that finds the path closed, and returns whether to dial the leader. Dials only if the previous request
+    /// was less than [`IDLE_TIMEOUT`] ago, because the connection would otherwise be closed as idle before its first use.
     fn record_request(&mut self, leader: RaftId, now: Instant) -> bool {
         let is_frequent = (self.last_request.replace(now)).is_some_and(|last| now - last < IDLE_TIMEOUT);
         let is_backing_off =
@@ -122,10 +124,10 @@ impl DialSchedule {
         is_frequent && !is_backing_off
     }
 
-    /// Records a failure, and returns whether it is the first of a series.
+    /// Records a failure and doubles the backoff. Returns whether this is the first failure of a series.
     ///
-    /// A successful dial does not end the series. A link that passes handshakes but drops large packets would otherwise delay
-    /// requests every second.
+    /// A successful dial does not reset the backoff. On a link that passes handshakes but drops large packets, the
+    /// agent would otherwise reopen the path every second, and delay requests each time.
     fn record_failure(&mut self, leader: RaftId, now: Instant) -> bool {
         let earlier =
             (self.failure).filter(|(failed, at, _)| *failed == leader && now - *at < 3 * BACKOFF_MAX);
@@ -160,7 +162,8 @@ impl Driver {
             () = superseded => self.close(None),
             result = &mut connection => return self.close(result.err().as_deref()),
         }
-        // A response that has begun to reach its client cannot be repeated, so let it finish.
+        // The path is closed to new requests. Keep driving the connection for the responses that are partly sent to
+        // their API clients, because those requests cannot be retried.
         if self.usage.open() > 0 {
             drop(connection.await);
         }
@@ -196,8 +199,8 @@ impl Driver {
         }
     }
 
-    /// Pings the leader whenever requests wait in silence, and closes the path if a ping is late. Returns once the connection is
-    /// idle, or fails once it is dead.
+    /// Pings the leader when requests are in flight and no data has arrived for [`PING_AFTER`]. Closes the path if a
+    /// ping times out. Returns `Ok` once the connection is idle, or an error once it is dead.
     async fn ping_while_waiting(
         &self,
         pings: Option<PingPong>,
@@ -215,7 +218,8 @@ impl Driver {
                 pong
             } else {
                 self.close(Some("ping timeout"));
-                // On a slow link, the pong may only be queued behind a large value that a client is still receiving.
+                // Give the pong more time before dropping the connection. On a slow link, it may only be queued behind
+                // a large response that an API client is still receiving.
                 timeout(PING_INTERVAL, pong).await.map_err(|_| "ping timeout")?
             };
             pong.map_err(|error| error.to_string())?;

@@ -375,7 +375,7 @@ impl<R: LogReader> Core<R> {
         if self.proves_divergence(None, acked, TermIndex::default()) {
             self.halt_on_divergence(from.0);
         } else if !self.has_other_history(&payload.acked_positions.1) {
-            // In another history, a copy of this member may have acknowledged the entries.
+            // In another history, a clone of this member may have acknowledged the entries.
             self.detect_own_reversion(acked);
         }
     }
@@ -454,9 +454,10 @@ impl<R: LogReader> Core<R> {
         }) = payload
         {
             acked = payload.remove(&me).unwrap_or_default();
-            // A delayed message has older positions than this member knows. If they replaced the known ones, a member
-            // with a stale data directory would go undetected, and could elect a leader that lacks committed entries.
-            // The leader's own position dates the message. Positions of earlier terms may be from a lost history.
+            // Replace the known positions of the other members only if the message is newer, judging by the leader's own
+            // position. A delayed message would otherwise roll them back. A member that restarts from a stale data directory
+            // could then go undetected, and elect a leader that lacks committed entries. Positions from earlier terms are
+            // always dropped, because they may refer to entries that no server has any more.
             let known = &mut self.reversion.acked_positions;
             let is_newer = payload.get(&message.from) > known.0.get(&message.from);
             known.0.retain(|id, (term, _)| {

@@ -224,7 +224,8 @@ impl<R: LogReader> Core<R> {
         if busy || self.is_leader() || !members.contains(self.config.id) {
             return;
         }
-        // Committed entries do not count, because a compaction may free their space during the installation.
+        // Report the size of the uncommitted entries, whose space the installation may borrow because it frees it. Committed
+        // entries are left out: a compaction may free their space during the installation, and it would then count twice.
         let log = &self.raw.raft.raft_log;
         let (first, end) = (LogIndex(log.committed + 1), LogIndex(log.last_index() + 1));
         out.push(Output::Install {

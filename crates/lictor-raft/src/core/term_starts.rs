@@ -1,8 +1,8 @@
 //! The first entries of the latest terms, each with the process that led the term.
 //!
-//! Raft identifies an entry by its index and term, because a term has one leader. A copy of a server breaks that: it can
-//! vote on one side of a partition while the original votes on the other. Both sides then commit different entries at the
-//! same positions. Only the leaders' processes tell the two histories apart.
+//! Raft identifies an entry by its index and term, because a term has one leader. A clone of a server breaks that: it can vote
+//! on one side of a partition while the original votes on the other. Both sides then commit different entries at the same
+//! positions. Only the leaders' processes tell the two histories apart.
 
 use std::collections::BTreeMap;
 
@@ -71,9 +71,9 @@ mod tests {
         cluster
     }
 
-    /// Members 1 and 2 form one side. Member 3 and a copy of member 2 form the other, until the copy stops.
+    /// Members 1 and 2 form one side. Member 3 and a clone of member 2 form the other, until the clone stops.
     #[test]
-    fn member_that_followed_a_copy_halts_and_the_others_keep_their_leader() {
+    fn member_that_followed_a_clone_halts_and_the_others_keep_their_leader() {
         for (minority_leader, minority_terms) in [(2, 1), (3, 1), (2, 2), (3, 2)] {
             let (mut majority, mut minority) =
                 (side(1, 3, 2, 1), side(minority_leader, 1, 3, minority_terms));
@@ -120,9 +120,9 @@ mod tests {
         assert!(minority.node(3).core.has_diverged());
     }
 
-    /// Member 3 tells member 2 what the copy has acknowledged, which is more than member 2 has.
+    /// Member 3 tells member 2 what the clone has acknowledged, which is more than member 2 has.
     #[test]
-    fn original_ignores_the_positions_that_its_copy_acknowledged() {
+    fn original_ignores_the_positions_that_its_clone_acknowledged() {
         let (mut majority, mut minority) = (side(2, 3, 2, 1), side(3, 1, 3, 2));
         minority.isolated.insert(2);
         minority.tick_until(|minority| !minority.node(3).core.is_leader());

@@ -69,7 +69,7 @@ pub(super) struct TestNode {
     pub(super) snapshot_requests: Vec<RaftId>,
     pub(super) stall_snapshots: bool,
     pub(super) installs: usize,
-    /// The size of the log, as the last installation reported it.
+    /// The `log_bytes` of the last `Output::Install`: the size of the uncommitted entries that the snapshot replaced.
     pub(super) replaced_log_bytes: u64,
     pub(super) compacted: Vec<LogPosition>,
     pub(super) applied: Vec<CommittedEntry>,

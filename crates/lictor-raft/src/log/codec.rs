@@ -38,10 +38,6 @@ impl SyncMark {
     }
 
     /// Decodes the output of [`Self::encode`].
-    ///
-    /// # Errors
-    ///
-    /// Returns [`DecodeError`] if the bytes are malformed or have an unknown version.
     pub fn decode(mut bytes: &[u8]) -> Result<Self, DecodeError> {
         let (&version, rest) = bytes.split_first().ok_or(DecodeError)?;
         let (vote, rest) = rest.split_first_chunk().ok_or(DecodeError)?;
@@ -74,10 +70,6 @@ impl LogEntry {
     }
 
     /// Decodes the output of [`Self::encode`] as the entry at `index`.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`DecodeError`] if the bytes are malformed.
     pub fn decode(index: LogIndex, bytes: &[u8]) -> Result<Self, DecodeError> {
         let (kind, term, data) = Self::parts(bytes)?;
         Ok(Self {
@@ -89,10 +81,6 @@ impl LogEntry {
     }
 
     /// Decodes only the term of an encoded entry.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`DecodeError`] if the bytes are malformed.
     pub fn decode_term(bytes: &[u8]) -> Result<Term, DecodeError> {
         Self::parts(bytes).map(|(_, term, _)| term)
     }

@@ -24,7 +24,8 @@ impl Replica {
         self.log.push(command);
     }
 
-    /// Leads until `to`, with ticks that take `latency_ms` to commit. Returns the time at which the key expires.
+    /// Acts as the leader from `from` until `to`, with clock ticks that take `latency_ms` to commit. Returns the time at which
+    /// the key expires.
     fn lead(&mut self, from: u64, to: u64, latency_ms: u64) -> Option<u64> {
         self.keys.reconcile(&self.state, at(from));
         (from..to).step_by(100).find(|now| {
@@ -139,7 +140,7 @@ fn new_leader_reaps_tombstones_by_their_age_on_a_follower() {
     replica.keys.reconcile(&replica.state, at(800_000));
     assert_eq!(replica.keys.expired_tombstones(at(900_000)), Some(ConsulIndex(2)));
 
-    // The proposal was lost with the leadership.
+    // The server loses its leadership before the reap commits, and is elected again later.
     replica.keys.reconcile(&replica.state, at(1_200_000));
     assert_eq!(
         replica.keys.expired_tombstones(at(2_100_000)),
@@ -182,7 +183,8 @@ fn state_with_timers() -> State {
 /// The index of the fair lock's holder.
 const HOLDER: u64 = 4;
 
-/// Returns a leader that was elected at 16 s, after `prepare` and a hand-over that was measured at 15 s and arrives at `now`.
+/// Returns a new leader's timers after a hand-over. The old leader measured them at 15 s, the election was at 16 s, and the
+/// hand-over arrives at `now`. `prepare` runs just before it is applied.
 fn successor(now: u64, prepare: impl FnOnce(&mut SessionManager, &mut TimerHandover)) -> SessionManager {
     let state = state_with_timers();
     let [old, mut new] =

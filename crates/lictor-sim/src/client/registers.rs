@@ -153,7 +153,7 @@ impl RegisterClient {
                 let row = Some(acl_delete::Row::Policy(Bytes::from_static(POLICY)));
                 let delete = Command::AclDelete(AclDelete {
                     row,
-                    keeps_acl_copies: false,
+                    keeps_replicated_acls: false,
                 });
                 (Action::Delete, Request::Write(Box::new(delete)))
             }

@@ -122,7 +122,7 @@ mod tests {
         let row = Some(acl_delete::Row::Token(vec![id; 16].into()));
         Command::AclDelete(AclDelete {
             row,
-            keeps_acl_copies: false,
+            keeps_replicated_acls: false,
         })
     }
 

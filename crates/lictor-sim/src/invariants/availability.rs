@@ -16,7 +16,7 @@ const ELECTION_SLACK_MS: u64 = 700;
 /// The most that a restart may add to a key's TTL, beyond its downtime.
 const RESTART_SLACK_MS: u64 = 3_000;
 
-/// The longest fault. A server starts a timer that much later if it cannot apply the entry meanwhile.
+/// The maximum duration of a fault. A faulty server may apply an entry that much later, and so start its timer that much later.
 pub(crate) const FAULT_MAX_MS: u64 = 3_000;
 
 /// Checks that a request fails only if its own server was faulty.
@@ -54,11 +54,11 @@ pub struct ElapsedChecker(BTreeMap<Timer, Elapsed>);
 
 #[derive(Debug, Default)]
 struct Elapsed {
-    /// The time that counts against the timer.
+    /// The time for which the timer should have been running.
     counted_ms: u64,
-    /// The delay that elections and stalls may have caused.
+    /// The time by which the timer may be late because of elections and stalls.
     excused_ms: u64,
-    /// The delay that its own restarts may have caused on each server.
+    /// For each server, the time by which the timer may be late there because that server has restarted.
     excused_by_server: BTreeMap<u64, u64>,
 }
 
@@ -128,10 +128,6 @@ impl ElapsedChecker {
     }
 
     /// Checks the timers while all servers are healthy.
-    ///
-    /// # Errors
-    ///
-    /// Returns a violation if a timer is late.
     pub fn check(&self, leader: u64) -> CheckResult {
         self.0.iter().try_for_each(|(timer, elapsed)| {
             let excused_ms = elapsed.excused_ms + elapsed.excused_by_server.get(&leader).unwrap_or(&0);

@@ -1,6 +1,6 @@
-//! Checks that each write is applied at most once, and that its client learns the truth about it.
+//! Checks that each write is applied at most once, and that the result that its client receives agrees with the log.
 //!
-//! The checker tells writes apart by a number in their value. It does not trust the identities that the servers use.
+//! The checker tells writes apart by a number in their value. It does not rely on the servers' write IDs, which are under test.
 
 use std::collections::BTreeMap;
 

@@ -66,7 +66,7 @@ impl Process {
             // If the proposal fails, the run has no restore.
             let restore = Restore {
                 sha256,
-                keeps_acl_copies: false,
+                keeps_replicated_acls: false,
             };
             let _ = node.propose(Command::Restore(restore)).await;
         }));

@@ -89,7 +89,7 @@ pub struct RunStats {
     pub corrupted_values: u64,
     /// Number of corrupt values that were replaced.
     pub value_repairs: u64,
-    /// Number of values that clients received from another server, because the local copy was corrupt.
+    /// Number of values that clients received from another server, because the local replica was corrupt.
     pub repairing_reads: u64,
     /// Number of rows that were added to the history of a key.
     pub history_rows: u64,
@@ -103,8 +103,8 @@ pub struct RunStats {
     pub wipes: u64,
     /// Number of replaced servers that were started again.
     pub returns: u64,
-    /// Number of copies of a running server that were refused.
-    pub copies: u64,
+    /// Number of clones of a running server that were refused.
+    pub clones: u64,
     /// Number of servers of another cluster that were started at a join address.
     pub strangers: u64,
     /// Number of times that only the link between the leader and one follower was down.
@@ -113,7 +113,7 @@ pub struct RunStats {
     pub voter_changes: u64,
     /// Number of requests whose connection was reset.
     pub responses_lost: u64,
-    /// Number of attempts that the client agent sent while an earlier one was in doubt.
+    /// Number of attempts that the client agent sent while the outcome of an earlier one was unknown.
     pub agent_repeats: u64,
     /// Number of faults in runs that have one at a time.
     pub single_faults: u64,
@@ -171,7 +171,7 @@ impl RunStats {
         self.moves += other.moves;
         self.wipes += other.wipes;
         self.returns += other.returns;
-        self.copies += other.copies;
+        self.clones += other.clones;
         self.strangers += other.strangers;
         self.broken_links += other.broken_links;
         self.voter_changes += other.voter_changes;

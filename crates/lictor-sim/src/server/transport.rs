@@ -124,7 +124,7 @@ impl SimTransport {
             }
         }
         if !is_sender_running {
-            // The packet was still in a buffer. A copy never had a connection.
+            // The packet was still in a buffer. A clone never had a connection.
             return process.machine == server.raft_id;
         }
         if !member.admit(server, process.machine.rotate_left(16) ^ process.incarnation) {

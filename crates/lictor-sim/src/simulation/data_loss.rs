@@ -20,7 +20,7 @@ pub(super) const CORRUPTION: FaultKind = FaultKind::new("corruption", |world, ra
     if !is_running || !world.operator.may_lose_data() {
         return Ok(());
     }
-    // Prefer moments at which some entries have few copies.
+    // Prefer moments at which some entries have few replicas.
     let last = |server: &SimServer| server.status().map_or(0, |status| status.last.0);
     let newest = world.servers.values().map(last).max().unwrap_or(0);
     let has_laggard = world.servers.values().any(|server| last(server) + 10 < newest);

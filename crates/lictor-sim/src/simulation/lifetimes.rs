@@ -74,7 +74,8 @@ impl World {
         }
     }
 
-    /// Returns the factor by which timers last longer than usual, so that they span several single faults.
+    /// Returns the factor by which timers last longer than usual, so that a timer outlives several faults in the runs that
+    /// inject one fault at a time.
     fn lifetime_factor(&self) -> u64 {
         if self.single_faults.is_some() { 3 } else { 1 }
     }

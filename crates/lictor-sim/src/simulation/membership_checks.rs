@@ -177,9 +177,9 @@ impl World {
             &members.servers().map(|server| server.raft_id).collect(),
             &outsiders.collect(),
         )?;
-        let halted = self.servers.values().find(|server| server.is_duplicate());
+        let halted = self.servers.values().find(|server| server.is_clone());
         ensure(halted.is_none(), || {
-            "an original server was refused as a duplicate".to_owned()
+            "an original server was refused as a clone".to_owned()
         })?;
         self.watch_dead_voter(members)?;
         let state = self

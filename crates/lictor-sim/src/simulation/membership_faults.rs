@@ -1,4 +1,4 @@
-//! Faults of the membership: scaling, moves, wipes, copies, servers of other clusters and single broken links.
+//! Faults of the membership: scaling, moves, wipes, clones, servers of other clusters and single broken links.
 //!
 //! They take longer than other faults, because autopilot's timeouts have their real lengths. The scenarios that lose a
 //! server or start an outsider do not overlap.
@@ -117,9 +117,9 @@ pub(super) const REPLACE: FaultKind = FaultKind::new("replace", |world, random| 
     Ok(())
 });
 
-/// Starts a copy of a running server at another address. Half of the time, the two cannot reach each other at first. The
-/// cluster has no other fault meanwhile, because Raft is not safe if a copy is accepted beyond a partition.
-pub(super) const COPY: FaultKind = FaultKind::new("copy", |world, random| {
+/// Starts a clone of a running server at another address. Half of the time, the two cannot reach each other at first. The
+/// cluster has no other fault meanwhile, because Raft is not safe if a clone is accepted beyond a partition.
+pub(super) const CLONE: FaultKind = FaultKind::new("copy", |world, random| {
     if !world.start_scenario(9 * SECOND) {
         return Ok(());
     }
@@ -127,11 +127,14 @@ pub(super) const COPY: FaultKind = FaultKind::new("copy", |world, random| {
     world.later(4 * SECOND, random, |world, random| {
         let (original, id) = (world.pick(random), world.new_number());
         let is_heard = |server: &SimServer| server.id == original || server.link(original).is_alive();
-        let copy = world.servers.get(&original).map(|server| server.copy(id, id));
-        let Some(copy) = copy.filter(|_| !world.healed && world.servers.values().all(is_heard)) else {
+        let clone = world
+            .servers
+            .get(&original)
+            .map(|server| server.clone_on_host(id, id));
+        let Some(clone) = clone.filter(|_| !world.healed && world.servers.values().all(is_heard)) else {
             return Ok(());
         };
-        world.outsiders.insert(id, copy);
+        world.outsiders.insert(id, clone);
         if random.below(2) == 0 {
             world.partition(original, id);
         }
@@ -140,11 +143,11 @@ pub(super) const COPY: FaultKind = FaultKind::new("copy", |world, random| {
             Ok(())
         });
         world.later(4 * SECOND, random, move |world, random| {
-            let is_refused = |id| world.machine(id).is_some_and(SimServer::is_duplicate);
+            let is_refused = |id| world.machine(id).is_some_and(SimServer::is_clone);
             ensure(is_refused(id), || {
-                format!("the copy of server {original} was not refused")
+                format!("the clone of server {original} was not refused")
             })?;
-            world.stats.copies += 1;
+            world.stats.clones += 1;
             world.destroy_outsider(id, random)
         });
         world.start_outsider(id)

@@ -23,8 +23,8 @@ pub(super) struct Operator {
     /// Whether a server was restored from a stale disk image or was corrupted. If so, no other server loses data
     /// in this run.
     pub(super) has_reverted: bool,
-    /// Whether a server has left the cluster. One server may then have the only copy of a write, so no server
-    /// loses data in the rest of the run.
+    /// Whether a server has left the cluster. One server may then have the only replica of a write, so no server loses data in
+    /// the rest of the run.
     has_left: bool,
     /// Whether the operator leaves the removal of the lost server to autopilot.
     pub(super) relies_on_autopilot: bool,

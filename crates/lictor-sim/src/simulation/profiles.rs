@@ -9,7 +9,7 @@ use super::disk_space::{CLEAR_DISKS, FILL_DISK, FILL_MOST_DISKS, SMALL_DISKS};
 use super::faults::{FaultRate, Profile};
 use super::long_delays::{LATE_DISCONNECTS, LONG_DELAYS};
 use super::membership_faults::{
-    BAD_SNAPSHOTS, BROKEN_LINK, COPY, LONG_RUN, MOVE, REPLACE, SCALE_DOWN, SCALE_UP, SINGLE_FOUNDER,
+    BAD_SNAPSHOTS, BROKEN_LINK, CLONE, LONG_RUN, MOVE, REPLACE, SCALE_DOWN, SCALE_UP, SINGLE_FOUNDER,
     STRANGER, WIPE,
 };
 use super::network_faults::{
@@ -167,7 +167,7 @@ pub const PROFILES: &[Profile] = &[
             SCALE_DOWN.every_ms(20_000),
             WIPE.every_ms(20_000),
             REPLACE.every_ms(15_000),
-            COPY.every_ms(25_000),
+            CLONE.every_ms(25_000),
             STRANGER.every_ms(20_000),
             MOVE.every_ms(12_000),
             BROKEN_LINK.every_ms(12_000),

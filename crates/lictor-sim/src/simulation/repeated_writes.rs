@@ -1,8 +1,8 @@
 //! The workload for the checkers of exactly-once writes and of availability, and the loss of responses.
 //!
-//! Its clients wait for as long as a request takes. Half of the writes go through a client agent, which repeats them with
-//! the production code's [`OutgoingWrite`]. The agent's connections are simulated here: an attempt can lose its response, or
-//! arrive long after the agent has given it up.
+//! Its clients wait for as long as a request takes. Half of the writes go through a client agent, which retries them with the
+//! production code's [`OutgoingWrite`]. The agent's connections are simulated here: an attempt can lose its response, or arrive
+//! long after the agent has given it up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ const AGENT_PATIENCE: Micros = 3 * SECOND / 2;
 /// Time after which the agent gives up a write, as with the default `rpc_hold_timeout`.
 const AGENT_HOLD: Micros = 7 * SECOND;
 
-/// Resets up to one in ten RPCs and attempts of the agent, for the whole run.
+/// Resets the connection of up to one in ten RPCs and write attempts of the client agent, for the whole run.
 pub(super) const LOST_RESPONSES: FaultKind = FaultKind::new("lost responses", |world, random| {
     world.network.resets = Some(Resets {
         permille: 5 + random.below(95),
@@ -43,7 +43,7 @@ type ProposeResult = Result<Outcome, ProposeError>;
 #[derive(Debug, Default)]
 pub(super) struct RepeatedWrites {
     last_number: u64,
-    /// The agent's server, and the index from that server's last heartbeat response.
+    /// The agent's upstream server, and the committed index from that server's last heartbeat response.
     upstream: Option<(u64, Option<LogIndex>)>,
     /// The agent's open writes, by number.
     open: BTreeMap<u64, AgentWrite>,
@@ -141,7 +141,7 @@ impl World {
                     responses.lock().push(Response::Failure { server, sent, error });
                 }
             }),
-            // A heartbeat.
+            // The agent sends a heartbeat, which refreshes its committed index.
             4 => {
                 self.writes.upstream = self.writes.upstream.and_then(|(server, _)| self.greet(server));
                 Ok(())
@@ -204,7 +204,8 @@ impl World {
         self.finish_attempt(number, now, &Err(ProposeError::OutcomeUnknown))
     }
 
-    /// Has a server execute an attempt, as its HTTP layer would. A paused server does so when it resumes.
+    /// Makes a server execute one attempt of the agent's write, as its HTTP layer would. A paused server does so when it
+    /// resumes.
     fn deliver_attempt(
         &mut self,
         server: u64,

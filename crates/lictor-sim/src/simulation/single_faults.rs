@@ -1,4 +1,4 @@
-//! Faults of one server at a time, under which no request may fail elsewhere and no timer may start again.
+//! Injects faults into one server at a time. Requests at the other servers must then succeed, and no TTL may start again.
 
 use lictor_proto::{CLUSTER_VERSION_MAX, LogIndex, RaftId, Term};
 use lictor_raft::SplitMix;
@@ -9,12 +9,14 @@ use super::{Event, SECOND, World};
 use crate::invariants::{AvailabilityChecker, CheckResult, ElapsedChecker, FAULT_MAX_MS, TimerKind};
 use crate::server::{Micros, ServerEvent, SimServer};
 
-/// Time for which a server still counts as faulty after it has caught up. It covers the grace period after its hand-over.
+/// Time for which a server still counts as faulty after it has caught up. It covers the grace period that timers get after a
+/// change of leader.
 const SETTLING_TIME: Micros = SECOND;
 /// The downtime of a server that a supervisor restarts at once.
 const QUICK_RESTART: Micros = 100_000;
 
-/// Enables the checkers. The profile must have no other faults than those of this module and lost responses.
+/// Enables the checks of availability and of timers. The profile must have no other faults than those of this module and lost
+/// responses.
 pub(super) const ONE_AT_A_TIME: FaultKind = FaultKind::new("one at a time", |world, _| {
     world.single_faults = Some(SingleFaults::default());
     Ok(())
@@ -44,7 +46,7 @@ pub(super) const SINGLE_FAULT: FaultKind = FaultKind::new("single fault", |world
 pub(super) struct SingleFaults {
     availability: AvailabilityChecker,
     elapsed: ElapsedChecker,
-    /// The time from which the cluster was complete. Earlier requests may fail.
+    /// The time at which all servers had become voters and deduplicated writes. Earlier requests may fail.
     formed_at: Option<Micros>,
     victim: Option<Victim>,
     /// The latest leader that has served, and its term.
@@ -56,7 +58,7 @@ pub(super) struct SingleFaults {
 struct Victim {
     id: u64,
     until: Micros,
-    /// Once the fault has ended, the index that the server must apply.
+    /// The index that the server must apply after its fault has ended, before it counts as healthy again.
     catch_up_to: Option<LogIndex>,
 }
 
@@ -109,7 +111,7 @@ impl World {
         Ok(())
     }
 
-    /// Crashes a server just after a checkpoint, restarts it at once, and makes it the leader. It then gets the repeats of
+    /// Crashes a server just after a checkpoint, restarts it at once, and makes it the leader. It then gets the retries of
     /// writes from before its crash, which it no longer remembers.
     fn restart_and_lead(&mut self, id: u64, power_loss: bool, random: &mut SplitMix) -> CheckResult {
         self.with_server(id, |server, context| {
@@ -142,7 +144,8 @@ impl World {
                 .elapsed
                 .on_election(std::mem::take(&mut faults.has_leader_crashed));
         }
-        // A later lock-delay on the same key keeps the earlier deadline, which the row does not show.
+        // Skip lock-delays. If a second one starts on the same key, the deadline of the first can still apply, and the
+        // replicated row does not show that deadline.
         let timers = timers(self.model.state()).filter(|timer| timer.kind != TimerKind::LockDelay);
         let faulty = faults
             .victim

@@ -39,29 +39,34 @@ pub(super) const READ_FAULT: FaultKind = FaultKind::new("read fault", |world, ra
     Ok(())
 });
 
-/// Corrupts about a third of the stored values on each running server, but leaves an intact copy of each value on one
-/// of them. No other fault of the run may lose data.
+/// Corrupts about a third of the stored values on each running server, but leaves an intact replica of each value on one of
+/// them. No other fault of the run may lose data.
 pub(super) const CORRUPT_VALUES: FaultKind = FaultKind::new("corrupt values", |world, random| {
     let mut ids = world.server_ids();
     let first = random.below(ids.len() as u64);
     ids.rotate_left(usize::try_from(first).unwrap_or(0));
     for id in ids {
         let others = world.servers.values().filter(|other| other.id != id);
-        let copies: Vec<_> = others.map(SimServer::rows_with_intact_values).collect();
+        let replicas: Vec<_> = others.map(SimServer::rows_with_intact_values).collect();
         let Some(server) = world.servers.get(&id) else {
             continue;
         };
-        // Several versions of a key can share one stored value. Each of them needs a copy.
+        // Several versions of a key can share one stored value. Each of them needs a replica.
         let rows = server.rows_with_intact_values();
         let same_version = |a: &KvRow, b: &KvRow| {
             (a.key(), a.modify_index(), a.value()) == (b.key(), b.modify_index(), b.value())
         };
-        let has_copy = |row: &KvRow| copies.iter().flatten().any(|copy| same_version(copy, row));
+        let has_replica = |row: &KvRow| {
+            replicas
+                .iter()
+                .flatten()
+                .any(|replica| same_version(replica, row))
+        };
         for row in rows.iter().filter(|_| random.below(3) == 0) {
             if rows
                 .iter()
                 .filter(|other| other.value() == row.value())
-                .all(has_copy)
+                .all(has_replica)
             {
                 world.trace(|| {
                     format!(

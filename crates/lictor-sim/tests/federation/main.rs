@@ -1,4 +1,4 @@
-//! Simulates the discovery of datacenters, with cuts, restarts, and replaced servers and clusters.
+//! Simulates the discovery of datacenters, with network partitions, restarts, and replaced servers and clusters.
 //!
 //! `LICTOR_FEDERATION_SEEDS` sets the number of random runs.
 
@@ -23,7 +23,7 @@ fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-/// Creates datacenters of which all but the first have one address of the first.
+/// Creates the datacenters. All but the first are configured to join one server of the first.
 fn federation(seed: u64, datacenters: usize, servers: usize) -> World {
     let mut world = World::new(seed);
     for datacenter in 0..datacenters {
@@ -39,7 +39,7 @@ fn link<'a>(world: &'a World, server: usize, datacenter: &str) -> Option<&'a Dat
     links.find(|(name, _)| *name == datacenter).map(|(_, link)| link)
 }
 
-/// Checks that requests only ever go to a server of the cluster that the table has under the name.
+/// Checks that the server chosen for each datacenter belongs to the cluster that is recorded under that datacenter's name.
 fn check_choice(world: &World, at: usize) {
     let Some(discovery) = &world.servers[at].discovery else {
         return;
@@ -61,7 +61,8 @@ fn check_choice(world: &World, at: usize) {
     }
 }
 
-/// Checks every change of every table: a cluster enters only after a handshake, and replaces another only if it may.
+/// Checks every change of each cluster's table of datacenters. A cluster may be added only after a handshake with it, and may
+/// replace another only after `force-leave -wan` or `lictor recover`.
 fn check_history(world: &World) {
     for cluster in &world.clusters {
         for pair in cluster.log.windows(2) {
@@ -185,7 +186,8 @@ impl Run {
     fn replace_server(&mut self, cluster: usize, old: usize) {
         let mut members = self.world.clusters[cluster].members();
         members.retain(|id| *id != old as u64 + 1);
-        // A datacenter is found again only through a server that keeps its address.
+        // Never replace the first server. The others are configured with its address, and could otherwise lose contact with the
+        // datacenter permanently.
         if !self.world.clusters[cluster].has_leader || old == 0 {
             return;
         }

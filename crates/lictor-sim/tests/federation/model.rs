@@ -31,7 +31,7 @@ pub(crate) struct Server {
     pub(crate) address: String,
     /// `None` while the server is down.
     pub(crate) discovery: Option<WanDiscovery>,
-    /// Whether the server is down without refusing connections.
+    /// Whether the server is down and drops packets, so that connections time out instead of being refused.
     pub(crate) is_silent: bool,
     /// Whether the server has stopped applying its cluster's log.
     pub(crate) is_lagging: bool,
@@ -287,7 +287,7 @@ impl World {
         greeting: WanGreeting,
         sent_at: Duration,
     ) -> GreetingResult {
-        // The latest server at an address owns it.
+        // If several servers have had this address, the newest one receives the greeting.
         let Some(to) = self.servers.iter().rposition(|server| server.address == address) else {
             return GreetingResult::Timeout;
         };

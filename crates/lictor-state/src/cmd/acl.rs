@@ -39,7 +39,7 @@ impl Apply<'_> {
             None => reject("ACL command contains no object to write"),
         }?;
         if set.is_global() {
-            self.mark_acl_copies_modified();
+            self.mark_replicated_acls_modified();
         }
         Ok(true)
     }
@@ -84,7 +84,8 @@ impl Apply<'_> {
         self.state.acl.tokens.add(&row);
         self.acl_changed(WatchScope::AclTokens);
         if created_at.is_some() {
-            // A change list waits for changes to its own token only, because other tokens are created all day.
+            // Also wake the blocking queries that watch this one token, to which its permissions matter. They do not watch all
+            // tokens, because every login would then wake them.
             self.mark_dirty(WatchScope::AclTokens, row.accessor.clone());
         }
         self.record_put(TableRow::AclToken(row));
@@ -226,7 +227,7 @@ impl Apply<'_> {
     /// Deletes an ACL object and returns whether it existed.
     pub(super) fn acl_delete(&mut self, delete: &AclDelete) -> bool {
         if self.state.deletes_global_acl(delete) {
-            self.mark_acl_copies_modified();
+            self.mark_replicated_acls_modified();
         }
         match &delete.row {
             Some(acl_delete::Row::Token(id)) => self.delete_acl_token(id),
@@ -238,7 +239,7 @@ impl Apply<'_> {
                     .state
                     .acl
                     .tokens_by_method(name)
-                    .filter(|row| row.local || !delete.keeps_acl_copies)
+                    .filter(|row| row.local || !delete.keeps_replicated_acls)
                     .map(|row| row.accessor.clone())
                     .collect();
                 let bindings: Vec<_> = self
@@ -301,7 +302,7 @@ impl Apply<'_> {
         };
         self.set_acl_token(token, true)?;
         self.state.acl_bootstrap_index = self.index;
-        self.mark_acl_copies_modified();
+        self.mark_replicated_acls_modified();
         Ok(true)
     }
 

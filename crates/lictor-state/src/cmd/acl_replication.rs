@@ -11,7 +11,8 @@ use crate::indexed_table::Keyed as _;
 use crate::{ApplyError, Table, TableRow};
 
 impl Apply<'_> {
-    /// The caller must roll the command back if it fails.
+    /// Stages one batch of replicated ACL changes, or applies all of them with the last batch. The caller must roll the command
+    /// back if it fails.
     pub(super) fn acl_replicate(&mut self, command: &AclReplicate) -> Result<(), ApplyError> {
         if command.restored_index != self.state.restored_at {
             return reject("a snapshot was restored while ACLs were being copied");
@@ -39,7 +40,8 @@ impl Apply<'_> {
             cluster_id: Bytes::copy_from_slice(&source.cluster_id),
             is_modified: false,
         }));
-        // Otherwise any client could bootstrap a management token once this datacenter is promoted.
+        // Mark ACLs as bootstrapped. Otherwise, if an operator later made this datacenter the primary, any client could call
+        // the bootstrap endpoint and get a management token.
         if self.state.acl_bootstrap_index == 0 {
             self.state.acl_bootstrap_index = self.index;
         }
@@ -47,7 +49,7 @@ impl Apply<'_> {
     }
 
     /// Records that this cluster has changed a global object itself, which replication must not undo without a confirmation.
-    pub(super) fn mark_acl_copies_modified(&mut self) {
+    pub(super) fn mark_replicated_acls_modified(&mut self) {
         if let Some(source) = &mut self.state.acl.source {
             Arc::make_mut(source).is_modified = true;
         }
@@ -64,7 +66,8 @@ impl Apply<'_> {
 
     fn apply_acl_changes(&mut self, batches: &[&AclChanges]) -> Result<(), ApplyError> {
         let before = self.state.acl.clone();
-        // All old rows go first, because a name or a secret may pass from one object to another.
+        // Remove all old rows before inserting new ones. A name or a secret may have moved from one object to another, and
+        // would otherwise collide.
         for batch in batches {
             let changed = batch.tokens.iter().map(|token| &token.accessor);
             if let Some(id) = (changed.clone().chain(&batch.deleted_tokens))

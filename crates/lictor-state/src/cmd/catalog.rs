@@ -93,7 +93,7 @@ impl Apply<'_> {
     }
 
     /// Stores a node's network coordinate, and returns whether the node is registered. The indexes of the catalog do not
-    /// change, so only the queries for coordinates return.
+    /// change, so only the blocking queries for coordinates wake up.
     pub(super) fn set_coordinate(&mut self, set: &v1::CoordinateSet) -> bool {
         let Some(old) = self.state.catalog.node(&set.node) else {
             return false;

@@ -13,7 +13,8 @@ impl Apply<'_> {
         if tick.from_ms != before {
             return false;
         }
-        // All rows from before the first tick record 0. A short first tick spares rewriting them.
+        // All timers from before the first tick have 0 as their start. Cap the first tick, so that it does not count as a long
+        // tick below, which would rewrite all of their rows.
         let elapsed_ms = match before {
             0 => tick.elapsed_ms.min(START_ERROR_MAX_MS),
             _ => tick.elapsed_ms,
@@ -21,7 +22,8 @@ impl Apply<'_> {
         let clock_ms = before.saturating_add(elapsed_ms);
         self.state.clock_ms = clock_ms;
         if elapsed_ms > START_ERROR_MAX_MS {
-            // The clock stood still for a long time, and a key that was written a moment ago must not count all of it.
+            // This tick covers a long time, and a timer that started just before it has recorded the clock's old value. Move
+            // such starts forward, or a key that was written a moment ago would age by the whole tick and expire early.
             let of_key = |started_ms| {
                 if started_ms == before {
                     clock_ms - START_ERROR_MAX_MS

@@ -64,7 +64,7 @@ impl Apply<'_> {
         };
         if let Some(old) = old.filter(|old| old_value.is_some() && same(old.fields())) {
             if is_rewritten {
-                // The checkpoint thread verifies the stored copy when it handles the row.
+                // The checkpoint thread verifies the stored replica when it handles the row.
                 self.record_put(TableRow::Kv(old.clone()));
             }
             return;
@@ -108,7 +108,7 @@ impl Apply<'_> {
         let row = row.clone();
         self.note_change(key, Some(&row));
         self.clear_ttl(key);
-        // A contender leaves a semaphore by deleting its key.
+        // Consul's clients release a semaphore by deleting their contender key, so that is a release and not a lost lock.
         let reason = if row.fields().flags == SEMAPHORE_FLAGS {
             LockEndReason::Released
         } else {

@@ -74,7 +74,8 @@ impl Apply<'_> {
         self.emit(Effect::QueueLease(QueueLease::from_waiter(&row)));
         self.lock_queues_changed();
         self.record_put(TableRow::LockWait(row));
-        // The server of an earlier attempt may be dead. Its waiter could get the lock after the client has given up.
+        // Remove the waiters of this request's earlier attempts. If such an attempt's server has crashed, no server would
+        // withdraw its waiter, which could then get the lock after the client has given up.
         for request_id in &command.earlier_request_ids {
             if let Some(earlier) = self
                 .state

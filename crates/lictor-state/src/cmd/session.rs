@@ -120,7 +120,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Invalidates all sessions of a node. A nodeless session that happens to be shown under its name stays.
+    /// Invalidates all sessions of a node. A nodeless session is kept even if its `node` field has this name, because that
+    /// field is only a label.
     pub(super) fn invalidate_node_sessions(&mut self, node: &str, reason: SessionEndReason) {
         for id in self.state.sessions.ids_by_node(node) {
             if self.state.sessions.get(&id.0).is_some_and(|row| !row.is_nodeless) {

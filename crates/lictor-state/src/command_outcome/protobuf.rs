@@ -18,10 +18,6 @@ use crate::{KvFields, KvRow, KvWriteDetails, QueueOutcome, RefusalReason, Value,
 impl Outcome {
     /// Converts this outcome to its protobuf message. This blocks if the results of a transaction have values that
     /// are on disk.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`KvRow::read_or_repair`].
     pub fn to_message(&self, repair: Option<&Arc<dyn ValueRepair>>) -> Result<OutcomeMessage, ValueError> {
         let kind = match self {
             Self::Bool(done) => outcome_message::Kind::Done(*done),

@@ -117,7 +117,7 @@ fn token_in_a_snapshot_is_found_by_its_secret() {
             &mut state,
             &Command::AclDelete(AclDelete {
                 row,
-                keeps_acl_copies: false
+                keeps_replicated_acls: false
             })
         ),
         Ok(true)
@@ -146,7 +146,7 @@ fn tokens_do_not_outlive_their_auth_method() {
         &mut state,
         &Command::AclDelete(AclDelete {
             row,
-            keeps_acl_copies: false,
+            keeps_replicated_acls: false,
         }),
     )
     .unwrap();

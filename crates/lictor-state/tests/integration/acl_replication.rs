@@ -1,4 +1,4 @@
-//! Tests for copying the global ACL objects of one state into another.
+//! Tests for replicating the global ACL objects of one state into another.
 
 use bytes::Bytes;
 use lictor_proto::v1::{
@@ -6,7 +6,7 @@ use lictor_proto::v1::{
     AclTokenRow, acl_delete, acl_set,
 };
 use lictor_proto::{Command, LogIndex, Term};
-use lictor_state::{AclCopy, AclLosses, Effects, Loader, Outcome, State};
+use lictor_state::{AclLosses, AclReplica, Effects, Loader, Outcome, State};
 use proptest::prelude::*;
 
 /// A batch of this size has about two objects.
@@ -21,7 +21,7 @@ fn apply(state: &mut State, command: &Command) -> bool {
 }
 
 fn id(number: u8) -> Bytes {
-    // Several IDs share each bucket.
+    // The last byte selects the digest's bucket, so several IDs share each bucket.
     [[number + 1; 15].as_slice(), &[number % 3]].concat().into()
 }
 
@@ -42,7 +42,7 @@ fn delete(state: &mut State, row: acl_delete::Row) -> bool {
         state,
         &Command::AclDelete(AclDelete {
             row: Some(row),
-            keeps_acl_copies: false,
+            keeps_replicated_acls: false,
         }),
     )
 }
@@ -76,7 +76,7 @@ fn role(number: u8, name: &str) -> acl_set::Row {
     })
 }
 
-/// Describes the global objects without using [`AclCopy`].
+/// Describes the global objects without using [`AclReplica`].
 fn globals(state: &State) -> Vec<(Bytes, String)> {
     let tokens = state.acl_tokens().filter(|row| !row.local);
     (tokens.map(|row| (row.accessor.clone(), format!("token {}", row.secret))))
@@ -112,15 +112,15 @@ fn batch(state: &State, batch: u32, changes: AclChanges, is_last: bool) -> Comma
     }))
 }
 
-fn commands(copy: &mut AclCopy, state: &State) -> Vec<Command> {
-    let batches = (0..).zip(copy.changes_for(state).0.into_batches(BATCH_BYTES));
+fn commands(replica: &mut AclReplica, state: &State) -> Vec<Command> {
+    let batches = (0..).zip(replica.changes_for(state).0.into_batches(BATCH_BYTES));
     let command = |(number, (changes, is_last))| batch(state, number, changes, is_last);
     batches.map(command).collect()
 }
 
-/// Compares two states as a new stream does. Returns the sender's copy and the receiver's.
-fn connect(primary: &State, secondary: &State) -> (AclCopy, AclCopy) {
-    let (mut sent, mut received) = (AclCopy::default(), AclCopy::default());
+/// Compares two states as a new stream does. Returns the sender's replica and the receiver's.
+fn connect(primary: &State, secondary: &State) -> (AclReplica, AclReplica) {
+    let (mut sent, mut received) = (AclReplica::default(), AclReplica::default());
     sent.advance(primary);
     received.advance(secondary);
     let (buckets, objects) = sent.differing_buckets(&received.bucket_digests());
@@ -150,7 +150,7 @@ fn reloaded(state: &State) -> State {
 }
 
 proptest! {
-    /// Names and secrets come from a small set, so that they pass between objects.
+    /// Names and secrets come from a small set, so that one object often takes over the name or secret of another.
     #[test]
     fn secondary_moves_from_one_state_of_the_primary_to_another(
         rounds in prop::collection::vec((prop::collection::vec((0..7_u8, 0..12_u8, 0..8_u8), 0..30), 0..4_u8), 1..8),
@@ -210,7 +210,7 @@ fn equal_objects_with_other_indexes_are_not_sent_again() {
 #[test]
 fn missing_batch_changes_the_digest() {
     let primary = with(&[1, 2, 3, 4, 5, 6].map(|number| token(number, &number.to_string(), false)));
-    let (mut sent, mut received) = (AclCopy::default(), AclCopy::default());
+    let (mut sent, mut received) = (AclReplica::default(), AclReplica::default());
 
     for (changes, _) in sent.advance(&primary).into_batches(BATCH_BYTES).skip(1) {
         received.apply(changes);
@@ -274,7 +274,7 @@ fn invalid_or_misplaced_batch_changes_nothing() {
 }
 
 #[test]
-fn own_global_write_marks_the_copies_as_modified() {
+fn own_global_write_marks_the_replicated_acls_as_modified() {
     let primary = with(&[token(1, "a", false)]);
     let mut secondary = State::default();
     replicate(&primary, &mut secondary);
@@ -295,7 +295,7 @@ fn own_global_write_marks_the_copies_as_modified() {
 }
 
 #[test]
-fn own_global_deletion_marks_the_copies_as_modified_until_the_next_copy() {
+fn own_global_deletion_marks_the_replicated_acls_as_modified_until_the_next_replication() {
     let primary = with(&[token(1, "a", false), policy(1, "p"), role(1, "r")]);
     let mut secondary = State::default();
 
@@ -327,7 +327,7 @@ fn deleted_auth_method_keeps_global_tokens_only_in_a_secondary() {
     let mut secondary = with(&[method.clone(), login(1, "local", true)]);
     replicate(&with(&[method, login(2, "global", false)]), &mut secondary);
 
-    for (keeps_acl_copies, kept) in [(true, &["global"][..]), (false, &[])] {
+    for (keeps_replicated_acls, kept) in [(true, &["global"][..]), (false, &[])] {
         let (mut state, row) = (
             secondary.clone(),
             Some(acl_delete::Row::AuthMethod("k8s".to_owned())),
@@ -336,13 +336,13 @@ fn deleted_auth_method_keeps_global_tokens_only_in_a_secondary() {
             &mut state,
             &Command::AclDelete(AclDelete {
                 row,
-                keeps_acl_copies,
+                keeps_replicated_acls,
             }),
         );
 
         assert_eq!(
             (&*secrets(&state), is_modified(&state)),
-            (kept, !keeps_acl_copies)
+            (kept, !keeps_replicated_acls)
         );
     }
 }
@@ -358,7 +358,7 @@ fn restore_of_a_secondary_replaces_only_its_local_tokens() {
     replicate(&with(&[token(5, "kept", false), policy(6, "p")]), &mut secondary);
 
     let plain = secondary.restored(snapshot, LogIndex(50), Term(1));
-    let restored = plain.clone().with_acl_copies_of(&secondary);
+    let restored = plain.clone().with_replicated_acls_of(&secondary);
 
     assert_eq!(
         (secrets(&plain), plain.acl_source()),

@@ -714,7 +714,7 @@ fn sole_server_does_not_start_without_the_file_of_an_unapplied_restore() {
         writer.reset(LogPosition::BOOTSTRAP).unwrap();
         let data = Command::Restore(Restore {
             sha256: vec![0xab].into(),
-            keeps_acl_copies: false,
+            keeps_replicated_acls: false,
         })
         .to_entry_bytes()
         .into();

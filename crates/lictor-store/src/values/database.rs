@@ -290,8 +290,8 @@ fn options(cache: &Cache, memtable_bytes: usize) -> Options {
     options.set_min_blob_size(1);
     options.set_blob_compression_type(DBCompressionType::Lz4);
     options.set_blob_cache(cache);
-    // Values that were written together lie next to each other, and lists and snapshots read them together. The kernel then
-    // reads ahead. It does not for scattered reads.
+    // Leave the kernel's read-ahead on. Values that were written together are adjacent on disk, and lists and snapshots read
+    // them in that order. Scattered reads do not trigger read-ahead, so they lose nothing.
     options.set_advise_random_on_open(false);
     // See `collector` for why RocksDB must not collect garbage itself.
     options.set_enable_blob_gc(false);

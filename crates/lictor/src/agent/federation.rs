@@ -14,10 +14,6 @@ const WAN_PORT: u16 = 8302;
 
 /// Binds `ports.serf_wan`, unless federation is disabled. If the port is not configured and is in use, logs a warning, so that
 /// several agents can share a host.
-///
-/// # Errors
-///
-/// Returns an error if a configured port cannot be bound.
 pub(super) fn bind(config: &RuntimeConfig) -> anyhow::Result<Option<TcpListener>> {
     let Some(wan) = &config.wan else { return Ok(None) };
     let address = SocketAddr::new(wan.bind_addr, wan.port.unwrap_or(WAN_PORT));

@@ -24,10 +24,6 @@ use tokio::sync::watch;
 pub(super) type TlsConfigSender = watch::Sender<HttpsConfig>;
 
 /// Binds all configured HTTP and HTTPS listeners.
-///
-/// # Errors
-///
-/// Returns a one-line error if an address cannot be bound or a certificate cannot be loaded.
 pub(super) fn bind(config: &RuntimeConfig) -> anyhow::Result<(Vec<Listener>, Option<TlsConfigSender>)> {
     let mut listeners = Vec::new();
     for listen in &config.http {
@@ -155,10 +151,6 @@ fn bind_unix(path: &Path, config: &RuntimeConfig) -> anyhow::Result<UnixListener
 
 /// Loads the TLS configuration of the HTTPS listener, if HTTPS is enabled. A listener without a certificate file uses
 /// the one that `agent` gets through `auto_encrypt`, and fails its handshakes until there is one.
-///
-/// # Errors
-///
-/// Returns a one-line error that names the unreadable or invalid file.
 pub(super) fn tls(
     config: &RuntimeConfig,
     agent: Option<&Certificates>,

@@ -25,10 +25,6 @@ pub(super) enum JoinError {
 
 /// Sends a join request for the node `name` with Raft address `raddr` to `member`, following redirects.
 /// Returns once the node is a voter. The caller must apply a timeout.
-///
-/// # Errors
-///
-/// Returns a [`JoinError`] if the request fails or is rejected.
 pub(super) async fn request_join(member: &HostPort, name: &str, raddr: &HostPort) -> Result<(), JoinError> {
     let query = encode_query(&[("id", name), ("addr", &raddr.to_string())]);
     let request = Request {

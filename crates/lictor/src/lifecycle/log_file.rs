@@ -22,10 +22,6 @@ pub(crate) struct LogFile {
 
 impl LogFile {
     /// Creates the file if necessary and checks that it is writable.
-    ///
-    /// # Errors
-    ///
-    /// Returns an I/O error if the path is not a regular file or cannot be opened for appending.
     pub(crate) fn open(settings: LogFileSettings) -> io::Result<Self> {
         if fs::metadata(&settings.path).is_ok_and(|metadata| !metadata.is_file()) {
             return Err(io::Error::other("the log file path is not a regular file"));
@@ -53,10 +49,6 @@ impl LogFile {
 
     /// Appends complete lines, rotating the file first if it is due. If rotation fails, the lines are
     /// appended to the current file.
-    ///
-    /// # Errors
-    ///
-    /// Returns an I/O error if the file cannot be opened or written.
     pub(crate) fn write(&self, text: &[u8]) -> io::Result<()> {
         if text.is_empty() {
             return Ok(());

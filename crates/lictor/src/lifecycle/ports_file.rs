@@ -30,7 +30,8 @@ pub(crate) struct PortsFile {
 }
 
 impl PortsFile {
-    /// Chooses the ports. Also removes the file of a killed server, which a test would take for this one's.
+    /// Chooses the ports. Also removes a ports file that a killed server has left behind, because a test would read the
+    /// old ports.
     pub(crate) fn prepare(path: &Path) -> anyhow::Result<Self> {
         remove_stale(path).with_context(|| format!("ports_file: cannot use {}", path.display()))?;
         let (mut ports, mut reservations) = (Map::new(), Vec::new());
@@ -39,7 +40,8 @@ impl PortsFile {
             ports.insert(key.to_owned(), socket.local_addr()?.port().into());
             reservations.push(socket);
         }
-        // Only Linux lets a listener share its address with a reservation.
+        // Keep the ports reserved only on Linux. On other systems, the reserving socket would keep the agent from
+        // binding its port.
         reservations.retain(|_| cfg!(target_os = "linux"));
         Ok(Self {
             path: path.to_owned(),
@@ -87,7 +89,7 @@ impl Drop for PortsFile {
 
 fn remove_stale(path: &Path) -> anyhow::Result<()> {
     match fs::symlink_metadata(path) {
-        // Replacing a path such as /dev/stdout would break the host.
+        // Refuse anything but a regular file. Replacing a path such as /dev/stdout would break other programs on the host.
         Ok(metadata) if !metadata.is_file() => bail!("it exists and is not a regular file"),
         Ok(metadata) if metadata.len() > 0 && !is_ports_file(path, &metadata) => {
             bail!("it exists and has other contents")
@@ -113,7 +115,8 @@ fn reserve_port() -> anyhow::Result<TcpSocket> {
     for _ in 0..ATTEMPTS_MAX {
         let socket = TcpSocket::new_v4()?;
         socket.bind((Ipv4Addr::UNSPECIFIED, 0).into())?;
-        // Set after binding, so that the kernel does not choose a port that another server has reserved.
+        // `SO_REUSEADDR` lets the agent bind this port later. Set it only after binding, or the kernel could choose a
+        // port that another development server has reserved in the same way.
         socket.set_reuseaddr(true)?;
         if UdpSocket::bind(socket.local_addr()?).is_ok() {
             return Ok(socket);
@@ -125,7 +128,7 @@ fn reserve_port() -> anyhow::Result<TcpSocket> {
 fn write_atomic(path: &Path, text: &str) -> io::Result<()> {
     let mut file = tempfile::NamedTempFile::new_in(directory_of(path))?;
     file.write_all(text.as_bytes())?;
-    // The test may run as another user, for example outside the agent's container.
+    // Make the file readable by all, because the test may run as another user, for example outside the agent's container.
     file.as_file().set_permissions(Permissions::from_mode(0o644))?;
     file.persist(path)?;
     Ok(())

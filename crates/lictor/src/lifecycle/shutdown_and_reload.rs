@@ -154,10 +154,6 @@ impl ControlHandle {
 ///
 /// The signals get a handler instead of being ignored, because script checks would inherit an ignored signal.
 /// The Rust runtime already ignores SIGPIPE.
-///
-/// # Errors
-///
-/// Returns an I/O error if the handler for SIGHUP cannot be installed.
 pub(crate) fn catch_signals() -> std::io::Result<Signal> {
     use rustix::process::Signal as Number;
     /// The real-time signals, without those that C libraries reserve.
@@ -184,10 +180,6 @@ pub(crate) fn catch_signals() -> std::io::Result<Signal> {
 }
 
 /// Spawns tasks that turn SIGINT, SIGTERM and SIGHUP into shutdown and reload requests.
-///
-/// # Errors
-///
-/// Returns an I/O error if a signal handler cannot be installed.
 pub(crate) fn watch_signals(
     handle: ControlHandle,
     hangup: Signal,

@@ -9,10 +9,6 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// Sends `READY=1` to `socket`, the value of `NOTIFY_SOCKET`: a path, or `@` followed by an abstract socket
 /// name.
-///
-/// # Errors
-///
-/// Returns an I/O error if the address is invalid or the datagram cannot be sent.
 pub(crate) fn ready(socket: &OsStr) -> io::Result<()> {
     let address = match socket.as_bytes().split_first() {
         #[cfg(target_os = "linux")]

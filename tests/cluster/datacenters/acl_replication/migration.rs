@@ -5,8 +5,8 @@ use lictor_tests::{Server, ServerOptions, consul_binary, skip, wait_until, wan_a
 use serde_json::Value;
 
 use super::{
-    MANAGEMENT, admin, await_cause, await_copy, await_write, create_token, grant, primary_hcl, restore, save,
-    secondary_hcl, write_key,
+    MANAGEMENT, admin, await_cause, await_replication, await_write, create_token, grant, primary_hcl,
+    restore, save, secondary_hcl, write_key,
 };
 use crate::TIMEOUT;
 use crate::datacenters::{expect, on_loopback};
@@ -40,7 +40,7 @@ fn all_tokens_of_two_consul_datacenters_work_after_their_snapshots_are_restored(
             create_token(&old_primary, "app", true)?,
         );
         let old_secondary = start(Some(consul.clone()), secondary_of(&old_primary, &replication))?;
-        let of_secondary = wait_until("Consul to copy the policy", TIMEOUT, || {
+        let of_secondary = wait_until("Consul to replicate the policy", TIMEOUT, || {
             create_token(&old_secondary, "app", true).map(Some)
         })?;
         await_write(&old_secondary, &global.secret, "app", 200, "true")?;
@@ -53,7 +53,7 @@ fn all_tokens_of_two_consul_datacenters_work_after_their_snapshots_are_restored(
         restore(&secondary, &snapshots[1])?;
 
         ensure!(admin(&secondary, "GET /v1/kv/app?raw", &Value::Null)? == 1);
-        await_copy(&primary, &secondary)?;
+        await_replication(&primary, &secondary)?;
         for (token, statuses) in [
             (global, [200, 200]),
             (of_primary, [200, 403]),

@@ -12,20 +12,21 @@ use anyhow::{Context as _, Result, bail, ensure};
 use lictor_tests::{Client, Federation, Rng, Server, skip, wait_until};
 use serde_json::{Value, json};
 
-use super::{admin, await_copy, restore, save, start};
+use super::{admin, await_replication, restore, save, start};
 use crate::{FAST_PROMOTION_HCL, TIMEOUT};
 
 /// The number of tokens, of policies and of roles.
 const OBJECTS: usize = 4;
 const KEYS: u64 = 48;
-/// A policy with this much padding fills a batch, so that a change set with several has several log entries.
+/// A policy with this much padding fills a replication batch. A change set with several such policies thus spans
+/// several log entries.
 const PADDING_BYTES: usize = 270_000;
 const SERVERS: [usize; 3] = [0, 1, 2];
 
 /// The keys that a token may write as a bit mask, or `None` if the token does not exist.
 type Permissions = Option<u64>;
 
-/// The primary's objects. A link is a bit in a mask, and stays when its target is deleted.
+/// A model of the primary's ACL objects. Links between them are bit masks, and a link stays set when its target is deleted.
 #[derive(Debug, Clone, Copy, Default)]
 struct Model {
     /// The keys of each policy.
@@ -213,7 +214,8 @@ fn probe_until(is_done: &AtomicBool, addresses: &[SocketAddr]) -> Vec<(usize, Pe
     seen
 }
 
-/// Checks that the observations come from the primary's states, in their order. Returns how many states they need.
+/// Checks that each observed permission matches a state of the primary, and that the states never go backwards. Returns
+/// the number of times that the observations advance to a later state.
 fn check(states: &[Model], seen: &[(usize, Permissions)]) -> Result<usize> {
     let (mut at, mut moves) = (0, 0);
     for (number, (token, permissions)) in seen.iter().enumerate() {
@@ -291,7 +293,7 @@ fn secondary_converges_and_grants_only_what_a_state_of_the_primary_did() -> Resu
         )?;
         ensure!(moves >= 3, "the probes saw only {moves} changes");
         let (primary, secondary) = (driver.federation.server(1, 0), driver.federation.server(2, 0));
-        await_copy(primary, secondary)?;
+        await_replication(primary, secondary)?;
         for list in ["policies", "roles", "tokens"] {
             let hashes = |server| -> Result<Vec<Value>> {
                 let objects = admin(server, &format!("GET /v1/acl/{list}"), &Value::Null)?;

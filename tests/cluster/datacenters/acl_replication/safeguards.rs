@@ -5,7 +5,7 @@ use lictor_tests::{Cli, Response, Server, run_binary, wait_until, wipe_data_dir}
 use serde_json::{Value, json};
 
 use super::{
-    MANAGEMENT, NOT_COPIED, admin, await_cause, await_copy, await_write, create_token, grant,
+    MANAGEMENT, NOT_REPLICATED, admin, await_cause, await_replication, await_write, create_token, grant,
     launch_secondary, primary_hcl, replicated, restart, secondary_hcl, send, start, write_key,
 };
 use crate::TIMEOUT;
@@ -34,14 +34,15 @@ fn confirm(secondary: &Server, secret: &str, cluster: &str) -> Result<Response> 
 }
 
 #[test]
-fn rebuilt_primary_replaces_no_copy_until_an_operator_confirms() -> Result<()> {
+fn rebuilt_primary_replaces_no_replica_until_an_operator_confirms() -> Result<()> {
     replicated(&[1, 3], |federation| {
         let token = grant(federation.server(2, 0), "app")?;
         federation.server_mut(1, 0).kill()?;
         wipe_data_dir(federation.server(1, 0))?;
         federation.server_mut(1, 0).relaunch()?;
         let leader = federation.cluster(2).await_leader(&[0, 1, 2])?;
-        // The command has no effect while the old server still counts as alive.
+        // `dc2` accepts the rebuilt `dc1` only after the old server is removed. Repeat `force-leave`, because it has no
+        // effect while that server still counts as alive.
         wait_until("the new cluster to be admitted", TIMEOUT, || {
             let (server, leave) = (
                 federation.server(2, leader),
@@ -68,7 +69,7 @@ fn rebuilt_primary_replaces_no_copy_until_an_operator_confirms() -> Result<()> {
         expect(&confirm(secondary, MANAGEMENT, &cluster)?, 200, "true")?;
 
         expect(&write_key(secondary, &token.secret, "app")?, 403, "ACL not found")?;
-        await_copy(federation.server(1, 0), secondary)
+        await_replication(federation.server(1, 0), secondary)
     })
 }
 
@@ -85,7 +86,7 @@ fn recovered_primary_needs_no_confirmation() -> Result<()> {
         federation.server_mut(1, 0).relaunch()?;
 
         federation.server_mut(1, 0).await_ready()?;
-        await_copy(federation.server(1, 0), federation.server(2, 0))
+        await_replication(federation.server(1, 0), federation.server(2, 0))
     })
 }
 
@@ -196,7 +197,7 @@ fn server_without_the_setting_cannot_write_global_objects_under_a_secondary_lead
         federation.server_mut(2, follower).await_ready()?;
         let token = grant(federation.server(1, 0), "app")?;
         let stray = federation.server(2, follower);
-        await_copy(federation.server(1, 0), stray)?;
+        await_replication(federation.server(1, 0), stray)?;
 
         for line in [
             "PUT /v1/acl/token".to_owned(),
@@ -229,11 +230,11 @@ fn encrypted_primary_sends_nothing_over_a_plaintext_link() -> Result<()> {
         expect(
             &write_key(federation.server(2, 0), MANAGEMENT, "a")?,
             403,
-            NOT_COPIED,
+            NOT_REPLICATED,
         )?;
 
         restart(federation.server_mut(2, 0), KEY)?;
-        await_copy(federation.server(1, 0), federation.server(2, 0))
+        await_replication(federation.server(1, 0), federation.server(2, 0))
     })
 }
 

@@ -9,22 +9,22 @@ use lictor_peer::{AdmitError, BulkStream, ClusterId, Handler, Identity, RemotePe
 use lictor_proto::RaftId;
 use lictor_proto::builtin_acl::MANAGEMENT_POLICY_ID;
 use lictor_proto::v1::{
-    AclChanges, AclCopyEnd, AclCopyReply, AclPolicyRow, AclTokenRow, DatacenterDescription, WanGreetingReply,
-    WanServer,
+    AclChanges, AclPolicyRow, AclReplicaEnd, AclReplicaReply, AclTokenRow, DatacenterDescription,
+    WanGreetingReply, WanServer,
 };
-use lictor_state::AclCopy;
+use lictor_state::AclReplica;
 use lictor_tests::{Server, ServerOptions, free_port};
 use prost::Message as _;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::{MANAGEMENT, NOT_COPIED, await_cause, await_write, secondary_hcl, write_key};
+use super::{MANAGEMENT, NOT_REPLICATED, await_cause, await_write, secondary_hcl, write_key};
 use crate::datacenters::{expect, on_loopback};
 use crate::test_peer::{TestPeer, identity};
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Responds to each greeting, and sends the current script on each stream.
+/// A fake primary. It responds to the secondary's discovery RPCs, and sends the test's current script on each replication stream.
 struct Primary {
     greeting: WanGreetingReply,
     script: watch::Receiver<Vec<u8>>,
@@ -62,14 +62,14 @@ impl Handler for Primary {
 
 /// Encodes a change set with the objects `sent`, and the digest of the objects `claimed`.
 fn change_set(sent: &AclChanges, claimed: &AclChanges) -> Vec<u8> {
-    let mut copy = AclCopy::default();
-    copy.apply(claimed.clone());
-    let reply = AclCopyReply {
+    let mut replica = AclReplica::default();
+    replica.apply(claimed.clone());
+    let reply = AclReplicaReply {
         cleared_buckets: (0..=u8::MAX).collect(),
         changes: Some(sent.clone()),
-        end: Some(AclCopyEnd {
-            digest: copy.digest(),
-            ..AclCopyEnd::default()
+        end: Some(AclReplicaEnd {
+            digest: replica.digest(),
+            ..AclReplicaEnd::default()
         }),
         error: None,
     };
@@ -149,7 +149,7 @@ fn partial_or_redacted_change_set_is_an_error_and_stores_nothing() -> Result<()>
         ] {
             scripts.send_replace(script);
             await_cause(&secondary, cause, text)?;
-            expect(&write_key(&secondary, MANAGEMENT, "a")?, 403, NOT_COPIED)?;
+            expect(&write_key(&secondary, MANAGEMENT, "a")?, 403, NOT_REPLICATED)?;
         }
 
         scripts.send_replace(change_set(&whole, &whole));

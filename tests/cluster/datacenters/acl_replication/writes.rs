@@ -9,8 +9,8 @@ use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use serde_json::{Value, json};
 
 use super::{
-    MANAGEMENT, Token, admin, await_cause, await_copy, await_write, create_policy, create_token, grant,
-    replicated, restart, secondary_hcl, send, write_key,
+    MANAGEMENT, Token, admin, await_cause, await_replication, await_write, create_policy, create_token,
+    grant, replicated, restart, secondary_hcl, send, write_key,
 };
 use crate::TIMEOUT;
 use crate::datacenters::expect;
@@ -48,7 +48,7 @@ fn log_in(server: &Server, locality: &str) -> Result<Token> {
 }
 
 #[test]
-fn global_write_at_a_secondary_goes_to_the_primary_and_returns_with_its_copy() -> Result<()> {
+fn global_write_at_a_secondary_goes_to_the_primary_and_returns_once_replicated() -> Result<()> {
     replicated(&[1, 3], |federation| {
         let (primary, agent) = (
             federation.server(1, 0),
@@ -128,7 +128,7 @@ fn no_global_write_is_applied_twice_when_servers_of_the_secondary_die() -> Resul
                     }
                     Ok(())
                 });
-                await_copy(federation.server(1, 0), &agent)?;
+                await_replication(federation.server(1, 0), &agent)?;
                 federation.server_mut(2, number).crash_and_restart()?;
                 writer.join().ok().context("the writer panicked")?
             })?;
@@ -158,7 +158,7 @@ fn local_tokens_stay_in_their_datacenter() -> Result<()> {
         let (one, two) = (federation.server(1, 0), federation.server(2, 0));
         let [of_one, of_two] = [one, two].map(|server| create_token(server, "global-management", true));
         let (of_one, of_two) = (of_one?, of_two?);
-        await_copy(one, two)?;
+        await_replication(one, two)?;
 
         for (token, own, other, name) in [(&of_one, one, two, "dc2"), (&of_two, two, one, "dc1")] {
             expect(&write_key(own, &token.secret, "a")?, 200, "true")?;
@@ -213,7 +213,7 @@ fn logins_give_local_tokens_unless_the_primary_makes_them_global() -> Result<()>
         let (one, two) = (federation.server(1, 0), federation.server(2, 0));
         create_policy(two, "app")?;
         let global = log_in(one, "global")?;
-        await_copy(one, two)?;
+        await_replication(one, two)?;
         ensure!(admin(two, "GET /v1/acl/auth-methods", &Value::Null)? == json!([]));
         let error = log_in(two, "global")
             .err()
@@ -245,7 +245,7 @@ fn revocation_in_a_promoted_secondary_takes_effect_and_is_not_undone_by_accident
     replicated(&[1, 1], |federation| {
         create_policy(federation.server(1, 0), "app")?;
         let global = log_in(federation.server(1, 0), "global")?;
-        await_copy(federation.server(1, 0), federation.server(2, 0))?;
+        await_replication(federation.server(1, 0), federation.server(2, 0))?;
         restart(federation.server_mut(2, 0), r#"primary_datacenter = "dc2""#)?;
         federation.server_mut(2, 0).await_ready()?;
 
@@ -307,7 +307,7 @@ fn global_token_with_the_secret_of_a_local_one_is_reported_and_holds_up_nothing(
 }
 
 #[test]
-fn datacenters_that_name_each_other_as_the_primary_copy_and_forward_nothing() -> Result<()> {
+fn datacenters_that_name_each_other_as_the_primary_replicate_and_forward_nothing() -> Result<()> {
     replicated(&[1, 1], |federation| {
         restart(
             federation.server_mut(1, 0),

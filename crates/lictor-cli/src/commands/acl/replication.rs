@@ -1,4 +1,4 @@
-//! Implements `acl replication`, which concerns a secondary datacenter's copy of its primary's ACLs.
+//! Implements `acl replication`, which inspects and resumes a secondary datacenter's replication of its primary's ACLs.
 
 use lictor_client::{ApiRequest, Client, ClientError};
 use serde::{Deserialize, Serialize};
@@ -31,12 +31,13 @@ impl Status {
         (client.fetch(ApiRequest::get("acl/replication").with("explain", "true"))).await
     }
 
-    /// Returns whether the leader has known its copy to be current at some time.
+    /// Returns whether replication has caught up at least once under the current leader.
     pub(in crate::commands) fn has_succeeded(&self) -> bool {
         self.last_success != NEVER
     }
 
-    /// Describes the age of the copy. A leader knows nothing about the time before its election.
+    /// Formats the replication lag. A leader that has never caught up can give only a lower bound, because it does not
+    /// know the lag from before its election.
     pub(in crate::commands) fn lag(&self) -> String {
         let Some(ms) = self.lag_ms else {
             return "unknown".to_owned();
@@ -83,7 +84,7 @@ async fn status(args: &ReplicationStatusArgs, ui: &mut Ui<'_>) -> CommandResult 
             ui.line(format_args!("               {}", status.last_error_message))?;
         }
     } else {
-        ui.line("This datacenter is not a secondary, and copies no ACLs")?;
+        ui.line("This datacenter is not a secondary, and replicates no ACLs")?;
     }
     if status.error_cause.is_empty() {
         return Ok(());

@@ -110,7 +110,7 @@ async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
         .transpose()?;
     let is_secret_hidden = secret != args.secret;
     let secret = secret.map(|secret| secret.trim().to_owned());
-    // The server would generate a secret, and nobody would see it.
+    // Reject an empty file. The server would generate a secret, but the output hides it, so the user would never learn it.
     if is_secret_hidden && secret.as_deref() == Some("") {
         return Err(CommandError::error("The file or input of -secret is empty"));
     }
@@ -127,7 +127,7 @@ async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let templates = templated_policy_flags::from_args(&args.templates)?;
     policy_and_role_flags::attach_to_new(&KIND, &mut row, grants, templates)?;
     let mut written = KIND.create(row, &client).await?;
-    // A job that reads the secret from a file would otherwise write it to its log.
+    // Hide a secret that came from a file or stdin, so that it does not end up in the log of the script that runs this command.
     if let Some(secret) = written.get_mut("SecretID").filter(|_| is_secret_hidden) {
         *secret = "<hidden>".into();
     }

@@ -91,7 +91,7 @@ pub(super) async fn run_checks(
     match checker.check_anonymous_access().await {
         Ok(true) => checker.check_tokens(now).await?,
         Ok(false) => {}
-        // A secondary denies every request until it has its first copy.
+        // A secondary datacenter denies every request until it has replicated the primary's ACLs for the first time.
         Err(_) if is_failing => {
             let text = "The remaining checks were skipped, because this datacenter denies all requests.";
             checker.findings.add(Note, text);
@@ -135,7 +135,7 @@ struct ClusterChecker {
     skipped: Vec<&'static str>,
     /// Whether the cluster is known to have only one server.
     has_single_server: bool,
-    /// Whether the cluster is another datacenter than the agent's. The `agent/` endpoints then say nothing about it.
+    /// Whether `-datacenter` selects another datacenter than the agent's. The `agent/` endpoints then do not describe it.
     is_remote: bool,
 }
 
@@ -278,7 +278,7 @@ impl ClusterChecker {
         }
     }
 
-    /// Checks a secondary datacenter's copy of the ACLs. Returns whether it is not known to be current.
+    /// Checks a secondary datacenter's ACL replication. Returns `true` if it is failing, or is not known to have caught up.
     async fn check_acl_replication(&mut self) -> bool {
         let status = match replication::Status::fetch(&self.client).await {
             Ok(status) if status.enabled => status,
@@ -303,7 +303,7 @@ impl ClusterChecker {
         } else if status.has_succeeded() {
             (self.findings).add(
                 Note,
-                format!("ACLs are copied from datacenter {primary}, with a lag of {lag}."),
+                format!("ACLs are replicated from datacenter {primary}, with a lag of {lag}."),
             );
             return false;
         } else {

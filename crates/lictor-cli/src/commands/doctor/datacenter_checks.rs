@@ -7,7 +7,8 @@ use serde::Deserialize;
 use super::Severity::{Critical, Note, Warning};
 use super::{Findings, list_names};
 
-/// Part of the error with which a server refuses a second cluster under a known name. That error includes its remedy.
+/// Part of the error with which a server refuses a second cluster that claims the name of a known datacenter. That
+/// error already says how to fix it.
 const NAME_CONFLICT: &str = "another cluster is known as datacenter";
 const CONNECTION_REMEDY: &str = "Check that its servers run, that TCP port 8302 is open between all servers, and \
                                  that both datacenters have the same cluster key and CA";
@@ -20,7 +21,7 @@ pub(super) struct Member {
     settings: Option<Federation>,
 }
 
-/// Servers of earlier releases report neither field.
+/// A server's report on federation. Servers of earlier releases omit both fields.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Federation {
@@ -34,7 +35,7 @@ struct Federation {
 #[serde(rename_all = "PascalCase")]
 struct Contact {
     name: String,
-    /// Empty if the server forwards requests.
+    /// Why the server cannot forward requests to the datacenter, or empty if it can.
     error: String,
     has_leader: Option<bool>,
     round_trip_microseconds: Option<u64>,
@@ -43,7 +44,7 @@ struct Contact {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct JoinFailure {
-    /// Empty if `retry_join_wan` yields no address.
+    /// The address that the server has tried to join. Empty if `retry_join_wan` yields no address.
     address: String,
     error: String,
 }

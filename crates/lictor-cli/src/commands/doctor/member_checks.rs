@@ -89,7 +89,8 @@ pub(super) fn run_checks(members: &[Member], now: i64, findings: &mut Findings) 
     }
 }
 
-/// Only the leader's setting decides whether ACLs are copied, so a difference shows at an election.
+/// Reports servers that disagree about `primary_datacenter`. Only the leader's setting decides where ACLs are
+/// replicated from, so the mistake would go unnoticed until another server is elected.
 fn check_same_primary(members: &[Member], findings: &mut Findings) {
     let mut by_primary = BTreeMap::<_, Vec<_>>::new();
     for server in members.iter().filter(|member| member.server) {

@@ -58,7 +58,7 @@ pub(super) fn run_checks(servers: &[Server], has_large_values: bool, findings: &
     for (node, values) in reached() {
         if values.corrupt > values.lost {
             let text = format!(
-                "Server {node} has not yet repaired {}. It needs a running server with an intact copy, and free \
+                "Server {node} has not yet repaired {}. It needs a running server with an intact replica, and free \
                  disk space.",
                 describe(
                     values.corrupt - values.lost,

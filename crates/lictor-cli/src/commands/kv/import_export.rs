@@ -33,7 +33,7 @@ pub(super) struct ExportedEntry {
     pub(super) flags: u64,
     /// The value in Base64.
     value: Option<String>,
-    /// A field that neither an export nor the API's list has.
+    /// The name of an unexpected field in the entry: one that neither `kv export` nor the KV API writes.
     #[serde(skip)]
     pub(super) unknown_field: Option<String>,
 }

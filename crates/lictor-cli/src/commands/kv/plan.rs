@@ -71,7 +71,7 @@ pub(super) struct Wording {
 #[derive(Debug)]
 pub(super) struct Plan {
     wording: Wording,
-    /// One line for each full request. A dry run only counts, and has no file.
+    /// The planned requests, one per line, except for the last one. `None` in a dry run, which only counts them.
     file: Option<SpooledTempFile>,
     full_requests: usize,
     last_request: TxnBatch,
@@ -162,8 +162,9 @@ impl Plan {
             last_key: String::new(),
             may_be_atomic: self.full_requests == 0,
         };
-        // If the server refused this value halfway, no later run could finish either. No key has this index, so this
-        // request writes nothing.
+        // Test whether the server accepts the largest value before writing anything. If it refused the value halfway
+        // through, the keys would stay partly written, and every rerun would fail there too. No key has the index
+        // `u64::MAX`, so this check-and-set writes nothing.
         if let Some(entry) = self.oversized.filter(|entry| is_url_safe(&entry.key)) {
             let probe = client.check_and_set(&entry.key, u64::MAX, entry.value).await;
             probe.map_err(|error| progress.stopped(format_args!("{}: {error}", printable(&entry.key))))?;
@@ -267,7 +268,7 @@ struct TxnErrors {
 async fn send(batch: &[Operation], client: &Client) -> Result<(), Failure> {
     let body = serde_json::to_vec(batch).map_err(invalid)?;
     let single_write = match batch {
-        // In a URL, a key such as `app/../other` would address another key.
+        // A plain PUT has the key in its URL, so it cannot write a key such as `app/../other`, which the server would normalize.
         [Operation { kv }] if kv.verb == Verb::Cas && is_url_safe(&kv.key) => Some(kv),
         _ => None,
     };

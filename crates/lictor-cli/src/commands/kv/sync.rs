@@ -69,7 +69,8 @@ fn parse_prefix(argument: &str) -> Result<String, CommandError> {
     }
     let name = strip_leading_slash(argument);
     let prefix = format!("{}/", name.strip_suffix('/').unwrap_or(name));
-    // An unset variable in `config/$APP/` must not widen the sync to all applications.
+    // Reject a prefix such as `config//`, which results from `config/$APP/` with an unset variable. The server would
+    // normalize it to `config/`, and the sync would then affect all applications.
     if is_url_safe(&prefix) {
         return Ok(prefix);
     }
@@ -78,7 +79,8 @@ fn parse_prefix(argument: &str) -> Result<String, CommandError> {
     )))
 }
 
-/// Adds the differences to the plan, and reports those that it leaves. Fails if the source needs a key that must not be changed.
+/// Adds the differences to the plan, and warns about those that it skips. Fails if the sync would have to overwrite a
+/// protected key, such as a locked one.
 async fn fill_plan(
     plan: &mut Plan,
     mut comparison: Comparison<Source, CurrentKeys>,
@@ -136,7 +138,8 @@ fn add(
     plan.push(difference)
 }
 
-/// Returns why a key belongs to a running client. A lock that is acquired after the list fails the check-and-set instead.
+/// Returns why the sync must not change this key, if a running client depends on it. If a client locks a key after the
+/// sync has listed it, the check-and-set fails instead.
 fn protection(entry: &KvEntry) -> Option<String> {
     match (&entry.session, &entry.ttl) {
         (Some(session), _) => Some(format!("it is locked by session {session}")),
@@ -198,7 +201,8 @@ impl Listing for CurrentKeys {
 
     async fn next(&mut self) -> Result<Option<KvEntry>, CommandError> {
         while let Some(next) = self.entries.next().await.map_err(query_failed)? {
-            // A proxy that rewrites paths may have listed another prefix, whose keys must not be pruned.
+            // Reject keys outside the prefix. An HTTP proxy that rewrites paths may have made the server list another
+            // prefix, and `-prune` would then delete those keys.
             if !next.entry.key.starts_with(&self.prefix) {
                 return Err(query_failed("the response has a key outside the prefix"));
             }

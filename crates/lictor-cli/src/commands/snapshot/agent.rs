@@ -84,7 +84,7 @@ pub(super) async fn run(args: SnapshotAgentArgs, ui: &mut Ui<'_>) -> CommandResu
         None => Ok(()),
     };
     if let Some(lock) = lock {
-        // The session expires if this fails.
+        // Ignore the error: if the release fails, the session expires and frees the lock.
         let _ = lock.release().await;
     }
     result.and(closed)
@@ -149,7 +149,7 @@ impl SnapshotAgent {
             if let Some(lock) = held.take() {
                 let releasing = async {
                     wait_for_server(&client, lock.session_id()).await;
-                    // The session expires if this fails.
+                    // Ignore the error: if the release fails, the session expires and frees the lock.
                     let _ = lock.release().await;
                 };
                 self.continue_log_during(releasing, None, ui).await?;

@@ -50,7 +50,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Least interval between two reports of the latest restorable time.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A step of the server's clock by more than this ends the log. A restore needs times that only increase.
+/// If the server's clock jumps by more than this, the backup log ends. A restore to a time needs record times that increase.
 const CLOCK_STEP_MAX: Duration = Duration::from_secs(3);
 
 /// Writes the server's log stream to the backup logs of the current snapshots. See the [module
@@ -84,13 +84,14 @@ struct Progress {
     committed_ms: u64,
     /// The latest time of a marker.
     complete_ms: Option<u64>,
-    /// The time and the arrival of the record that was delayed least, which give the server's current time.
+    /// The server's timestamp and the local arrival time of the record that was delayed least. The server's current
+    /// time is estimated from them.
     reference: (u64, Instant),
 }
 
 impl Progress {
-    /// Returns whether a record with the time `time_ms` shows a step of the server's clock. A stall delays records, but
-    /// never makes them early or reorders their times.
+    /// Returns whether a record with the timestamp `time_ms` shows that the server's clock has jumped. A stall only makes
+    /// records late, so a jump shows as a timestamp that is ahead of the estimate, or behind an earlier timestamp.
     fn has_clock_stepped(&mut self, time_ms: u64, now: Instant) -> bool {
         let (time, at_ms) = (Duration::from_millis(time_ms), Duration::from_millis);
         let expected = at_ms(self.reference.0) + (now - self.reference.1);

@@ -26,10 +26,6 @@ pub(super) fn pretty(snapshot: &SnapshotStats, with_keys: bool) -> Vec<String> {
 }
 
 /// Formats the statistics as JSON.
-///
-/// # Errors
-///
-/// Returns an error if serialization fails, which cannot happen for this data.
 pub(super) fn json(snapshot: &SnapshotStats, with_keys: bool) -> std::io::Result<String> {
     let meta = &snapshot.meta;
     let keys = if with_keys {

@@ -89,8 +89,8 @@ pub(super) async fn build_snapshot(
 
 /// Replays the oldest of the `candidates` that reaches the target, unless another one belongs to another history.
 ///
-/// Consecutive logs of a cluster overlap, and yield the same state at an index. A cluster that is started from copies of
-/// its data directories also keeps its ID, but uses its indexes again. Only the states tell these cases apart.
+/// Consecutive logs of a cluster overlap, and yield the same state at an index. A cluster that is started from clones
+/// of its data directories also keeps its ID, but uses its indexes again. Only the states tell these cases apart.
 async fn replay_unambiguous<'a>(
     (at, dir): (&str, &str),
     target: RestoreTarget,

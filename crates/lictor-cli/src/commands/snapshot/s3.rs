@@ -245,10 +245,6 @@ impl Bucket {
     }
 
     /// Uploads a file to `key`, replacing any existing object atomically.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`S3Error`] if the file cannot be read or the upload fails.
     pub(crate) async fn put(&mut self, key: &str, file: File, bar: &ProgressBar) -> Result<(), S3Error> {
         let len_bytes = file.metadata()?.len();
         let (file, mut headers) = (Arc::new(file), self.encryption.clone());
@@ -341,10 +337,6 @@ impl Bucket {
     }
 
     /// Downloads an object into a file.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`S3Error`] if the download fails or the file cannot be written.
     pub(crate) async fn get(&mut self, key: &str, out: &mut File, bar: &ProgressBar) -> Result<(), S3Error> {
         let mut response = self
             .send(Operation::new(Method::GET, "GetObject", key, &[]))
@@ -361,10 +353,6 @@ impl Bucket {
     }
 
     /// Returns the keys of all objects with `prefix`, in lexicographic order.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`S3Error`] if a request fails.
     pub(crate) async fn list(&mut self, prefix: &str) -> Result<Vec<String>, S3Error> {
         let (mut keys, mut next) = (Vec::new(), None::<String>);
         loop {
@@ -384,10 +372,6 @@ impl Bucket {
     }
 
     /// Deletes an object. Deleting a missing object is not an error.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`S3Error`] if the request fails.
     pub(crate) async fn delete(&mut self, key: &str) -> Result<(), S3Error> {
         self.send_and_read(Operation::new(Method::DELETE, "DeleteObject", key, &[]))
             .await

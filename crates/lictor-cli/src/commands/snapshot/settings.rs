@@ -90,10 +90,6 @@ struct AwsStorage {
 
 impl SnapshotAgentSettings {
     /// Resolves and validates the settings. Flags take precedence over configuration files.
-    ///
-    /// # Errors
-    ///
-    /// Returns a one-line error that names the invalid setting.
     pub(super) fn new(
         args: SnapshotAgentArgs,
         env: &dyn Fn(&str) -> Option<OsString>,
@@ -173,10 +169,6 @@ fn s3_storage(
 }
 
 /// Parses a snapshot location: a local directory or `s3://BUCKET/PREFIX`.
-///
-/// # Errors
-///
-/// Returns an error if the S3 settings are incomplete or invalid.
 pub(super) fn parse_location(
     name: &str,
     store: StoreArgs,

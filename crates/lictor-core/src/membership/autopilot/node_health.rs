@@ -13,12 +13,12 @@ use crate::membership::ALIVE_WITHIN;
 use crate::membership::agent_heartbeats::AGENT_ALIVE_WITHIN;
 use crate::membership::health::NodeKind;
 
-/// A new leader fails no node on its predecessor's evidence for this long. An agent that returned during the election
-/// needs the time for its next heartbeat.
+/// For this long, a new leader does not declare a node failed because of the silence that the previous leader observed. An
+/// agent may have come back during the election, and needs this time to send its next heartbeat.
 const INHERITANCE_GRACE: Duration = Duration::from_millis(1500);
 
-/// The bounds of the interval at which the cluster clock advances for a failed agent. Between them, the interval is
-/// 1/16 of the agent's reconnect timeout.
+/// The shortest and the longest interval between ticks of the cluster clock while an agent is failed. Within these bounds, the
+/// interval is 1/16 of the time after which the agent is deregistered.
 const CLOCK_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 /// Minimum time before the catalog node of a server that is not a Raft member is marked as failed. The server may be
@@ -41,7 +41,7 @@ pub(super) struct NodeHealth {
     replaced_at: Option<LogIndex>,
     /// The end of the grace period after the latest restore.
     grace_until: Duration,
-    /// The silence that earlier leaders observed, by node name.
+    /// For how long earlier leaders had not heard from each node, by node name.
     inherited: BTreeMap<String, Duration>,
     /// The client agents and former servers that the last run found silent, but did not declare failed.
     silent: Vec<(String, Duration)>,
@@ -103,7 +103,8 @@ impl NodeHealth {
                     .saturating_sub(timeout)
                     .max(Duration::from_millis(recorded_ms.unwrap_or(0)));
                 let limit = reconnect_timeout(node, input.reconnect_timeout);
-                // An agent may have returned while there was no leader, or while this one stalled.
+                // `failed_for` can include time without a leader, or a stall of this one, during which the agent may have come
+                // back unnoticed. Deregister it only after this leader has itself waited for a heartbeat.
                 if failed_for > limit && observed >= AGENT_ALIVE_WITHIN {
                     plan.commands.push(deregister_command(&node.node));
                     continue;
@@ -121,7 +122,8 @@ impl NodeHealth {
                         "Agent not live or unreachable",
                     ));
                 }
-                // Each server counts the silence of the other members by itself.
+                // Remember silent nodes for the next leader. Raft members are left out, because every server tracks their
+                // silence itself.
                 "passing" if silence >= AGENT_ALIVE_WITHIN && !matches!(kind, NodeKind::Member(_)) => {
                     self.silent.push((node.node.clone(), silence));
                 }
@@ -134,7 +136,8 @@ impl NodeHealth {
         }
     }
 
-    /// Returns whether a node is alive, the silence that this leader knows of, and the silence at which the node fails.
+    /// Returns whether a node is alive, for how long this leader has not heard from it, and the timeout after which it is
+    /// declared failed.
     fn observe(
         &self,
         kind: NodeKind,

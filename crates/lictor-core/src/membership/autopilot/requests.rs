@@ -14,7 +14,7 @@ use crate::federation::FEDERATION_CLUSTER_VERSION;
 use crate::membership::ALIVE_WITHIN;
 use crate::membership::cluster_membership::shared_identity;
 use crate::membership::survey::check_quorum;
-use crate::{ClusterMembership, DuplicateProcess, ProposeError, address};
+use crate::{ClonedProcess, ClusterMembership, ProposeError, address};
 
 /// Maximum number of waiting requests. Further ones fail as overloaded.
 const REQUESTS_MAX: usize = 64;
@@ -37,7 +37,7 @@ pub enum MemberRequest {
     Remove(Removal),
     /// Stores the autopilot settings. They are replicated in a membership change, of which Raft admits one at a time.
     Configure(SetAutopilot),
-    /// Changes the table of other datacenters, which is replicated in the same way.
+    /// Changes the table of other datacenters, which is also replicated in a membership change.
     Federate(Vec<FederationChange>),
 }
 
@@ -204,7 +204,7 @@ fn immediate_result(
         MemberRequest::Federate(_) if membership.cluster_version() < FEDERATION_CLUSTER_VERSION => {
             refuse("the cluster version does not support federation yet")
         }
-        // Several servers usually observe the same change.
+        // Several servers usually request the same change. Once it is stored, the other requests succeed without a log entry.
         MemberRequest::Federate(changes) => {
             let has_effect = changes
                 .iter()
@@ -325,7 +325,8 @@ fn promote_successor(learner: RaftId, run: &Run<'_>) -> Option<Change> {
 fn decide_join(new: ServerRow, run: &Run<'_>) -> Decision {
     let (id, survey) = (RaftId(new.raft_id), &run.input.survey);
     if let Some(current) = run.membership.get(id) {
-        // The request may come from a copy. The address of a running member changes only with its accepted process.
+        // The request may come from a clone of the member. The address of a running member changes only with its accepted
+        // process.
         let accepted = run
             .input
             .updated_members
@@ -334,12 +335,12 @@ fn decide_join(new: ServerRow, run: &Run<'_>) -> Decision {
         let is_running = survey.since_contact(id).is_some_and(|ago| ago < ALIVE_WITHIN);
         let running_at = address(accepted.unwrap_or(current));
         if is_running && running_at != address(&new) {
-            let duplicate = DuplicateProcess {
+            let clone = ClonedProcess {
                 name: current.name.clone(),
                 original: running_at,
-                duplicate: address(&new),
+                clone_address: address(&new),
             };
-            let refusal = Err(ProposeError::Refused(duplicate.to_string()));
+            let refusal = Err(ProposeError::Refused(clone.to_string()));
             // A member that misses the probe may have just stopped, to restart at the new address.
             return if survey.replies.contains_key(&id) {
                 Decision::Finish(refusal)

@@ -544,7 +544,7 @@ fn join_request_does_not_move_a_running_member() {
 }
 
 #[test]
-fn member_that_has_just_restarted_elsewhere_is_not_refused_as_a_duplicate() {
+fn member_that_has_just_restarted_elsewhere_is_not_refused_as_a_clone() {
     let mut leader = leader(3, 0, &[]);
     leader.input.survey.replies.remove(&RaftId(3));
     let join = Join {

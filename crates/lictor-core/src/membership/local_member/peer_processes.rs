@@ -33,13 +33,13 @@ impl Link {
 /// A connection or a join request was refused because another running process has the peer's Raft ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "server {name} is already running at {original}, so the process at {duplicate} is refused as a duplicate; unless the \
+    "server {name} is already running at {original}, so the process at {clone_address} is refused as a duplicate; unless the \
      server has just moved, its data directory was copied"
 )]
-pub struct DuplicateProcess {
+pub struct ClonedProcess {
     pub(crate) name: String,
     pub(crate) original: String,
-    pub(crate) duplicate: String,
+    pub(crate) clone_address: String,
 }
 
 /// The accepted process and the silence of each other server.
@@ -62,17 +62,17 @@ impl PeerProcesses {
         server: &ServerRow,
         carries_raft: bool,
         context: MemberContext<'_>,
-    ) -> Result<bool, DuplicateProcess> {
+    ) -> Result<bool, ClonedProcess> {
         let id = RaftId(server.raft_id);
         let other = self
             .accepted
             .get(&id)
             .filter(|(accepted, _)| *accepted != process_id);
         if let Some((_, original)) = other.filter(|_| (context.link)(id).is_alive()) {
-            return Err(DuplicateProcess {
+            return Err(ClonedProcess {
                 name: original.name.clone(),
                 original: address(original),
-                duplicate: address(server),
+                clone_address: address(server),
             });
         }
         // A successor is accepted with any connection, because that would make its predecessor look alive.

@@ -237,46 +237,46 @@ fn founder_invites_only_a_server_without_bootstrap_expect() {
 /// Lets two processes of server 2 meet, with either address order and either as the first to greet. `prepare` receives the
 /// process that must prevail, and the one that must halt.
 fn assert_prevails(prepare: impl Fn(&mut Server, &mut Server)) {
-    for (host, does_copy_greet) in [("a", true), ("a", false), ("z", true), ("z", false)] {
-        let (mut original, mut copy) = (member(2, "h2", 3, 30), member(2, host, 3, 30));
-        prepare(&mut original, &mut copy);
+    for (host, does_clone_greet) in [("a", true), ("a", false), ("z", true), ("z", false)] {
+        let (mut original, mut clone) = (member(2, "h2", 3, 30), member(2, host, 3, 30));
+        prepare(&mut original, &mut clone);
 
-        if does_copy_greet {
-            copy.greet(&mut original, false);
+        if does_clone_greet {
+            clone.greet(&mut original, false);
         } else {
-            original.greet(&mut copy, false);
+            original.greet(&mut clone, false);
         }
-        original.greet_if_due(&mut copy);
-        copy.greet_if_due(&mut original);
+        original.greet_if_due(&mut clone);
+        clone.greet_if_due(&mut original);
 
-        assert_eq!(copy.member.original(), Some("h2:1"));
-        assert!(copy.member.effects.contains(&MemberEffect::Halt));
-        copy.greet(&mut original, false);
+        assert_eq!(clone.member.original(), Some("h2:1"));
+        assert!(clone.member.effects.contains(&MemberEffect::Halt));
+        clone.greet(&mut original, false);
         assert_eq!(original.member.original(), None);
         assert_eq!(
-            original.member.copy_address(original.now),
+            original.member.clone_address(original.now),
             Some(&*format!("{host}:1"))
         );
         let mut restarted = member(2, "h2", 3, 0);
-        copy.greet(&mut restarted, false);
+        clone.greet(&mut restarted, false);
         assert_eq!(
             restarted.member.original(),
             None,
-            "a known copy must not displace the original"
+            "a known clone must not displace the original"
         );
     }
 }
 
 #[test]
 fn younger_of_two_processes_halts() {
-    assert_prevails(|_, copy| copy.now = Duration::from_secs(1));
+    assert_prevails(|_, clone| clone.now = Duration::from_secs(1));
 }
 
 #[test]
 fn older_process_that_never_had_a_leader_halts() {
-    assert_prevails(|original, copy| {
+    assert_prevails(|original, clone| {
         (original.leader, original.member.has_had_leader) = (None, true);
-        (copy.leader, copy.now) = (None, Duration::from_secs(60));
+        (clone.leader, clone.now) = (None, Duration::from_secs(60));
     });
 }
 
@@ -288,38 +288,38 @@ fn older_process_halts_if_the_quorum_has_accepted_the_other() {
     });
 }
 
-/// One server is down, and the other has restarted and accepted the copy first.
+/// One server is down, and the other has restarted and accepted the clone first.
 #[test]
-fn copy_with_a_quorum_but_no_leader_halts() {
-    assert_prevails(|original, copy| (original.link, copy.leader) = (Link::default(), None));
+fn clone_with_a_quorum_but_no_leader_halts() {
+    assert_prevails(|original, clone| (original.link, clone.leader) = (Link::default(), None));
 }
 
 #[test]
-fn older_copy_from_a_single_server_cluster_halts() {
+fn older_clone_from_a_single_server_cluster_halts() {
     for is_original_connected in [true, false] {
-        assert_prevails(|original, copy| {
+        assert_prevails(|original, clone| {
             original.link.is_connected = is_original_connected;
-            copy.membership = ClusterMembership::initial([row(2, "h2")]);
-            (copy.now, copy.member.has_had_leader) = (Duration::from_secs(60), true);
+            clone.membership = ClusterMembership::initial([row(2, "h2")]);
+            (clone.now, clone.member.has_had_leader) = (Duration::from_secs(60), true);
         });
     }
 }
 
-/// All servers were copied and have found each other, while one of the originals is down.
+/// All servers were cloned and have found each other, while one of the originals is down.
 #[test]
-fn copy_with_a_larger_quorum_halts() {
-    assert_prevails(|original, copy| {
+fn clone_with_a_larger_quorum_halts() {
+    assert_prevails(|original, clone| {
         original.down = Some(RaftId(3));
-        copy.now = Duration::from_secs(1);
+        clone.now = Duration::from_secs(1);
     });
 }
 
 #[test]
-fn copy_from_before_the_cluster_shrank_to_one_server_halts() {
-    assert_prevails(|original, copy| {
+fn clone_from_before_the_cluster_shrank_to_one_server_halts() {
+    assert_prevails(|original, clone| {
         let alone = Membership::from_voters([RaftId(2)]);
         (original.membership, _) = original.membership.apply_change(alone, LogIndex(9), &[]);
-        copy.now = Duration::from_secs(1);
+        clone.now = Duration::from_secs(1);
     });
 }
 
@@ -329,7 +329,7 @@ fn decision_does_not_apply_to_a_later_process_at_the_same_address() {
         let (mut hung, mut refused) = (member(2, "h2", 3, 60), member(2, host, 3, 1));
         refused.greet(&mut hung, false);
         refused.greet(&mut hung, false);
-        assert!(hung.member.copy_address(hung.now).is_some());
+        assert!(hung.member.clone_address(hung.now).is_some());
         let mut accepted = member(2, host, 3, 1);
         hung.link = Link::default();
 
@@ -341,56 +341,56 @@ fn decision_does_not_apply_to_a_later_process_at_the_same_address() {
 
 #[test]
 fn stalled_process_does_not_decide_on_a_greeting_that_waited_for_it() {
-    let (mut stalled, mut copy) = (member(2, "a", 3, 60), member(2, "b", 3, 1));
-    let link = std::mem::take(&mut copy.link);
-    let greeting = copy.hello();
-    (stalled.link, copy.link) = (Link::default(), link);
+    let (mut stalled, mut clone) = (member(2, "a", 3, 60), member(2, "b", 3, 1));
+    let link = std::mem::take(&mut clone.link);
+    let greeting = clone.hello();
+    (stalled.link, clone.link) = (Link::default(), link);
 
     let response = stalled.call(|member, context| member.handle_hello(&greeting, context));
-    stalled.greet_if_due(&mut copy);
+    stalled.greet_if_due(&mut clone);
 
-    assert_eq!(response.duplicate_incarnation, None);
+    assert_eq!(response.clone_incarnation, None);
     assert_eq!(stalled.member.original(), Some("b:1"));
 }
 
 #[test]
 fn resumed_process_does_not_prevail_with_connections_that_only_look_alive() {
     for (host, has_ticked) in [("a", false), ("a", true), ("z", false), ("z", true)] {
-        let (mut hung, mut copy) = (member(2, "h2", 3, 60), member(2, host, 3, 2));
+        let (mut hung, mut clone) = (member(2, "h2", 3, 60), member(2, host, 3, 2));
         hung.call(LocalMember::tick);
         hung.now += Duration::from_secs(3);
         if has_ticked {
             hung.call(LocalMember::tick);
         }
 
-        copy.greet(&mut hung, false);
-        hung.greet(&mut copy, false);
+        clone.greet(&mut hung, false);
+        hung.greet(&mut clone, false);
         hung.link = Link::default();
         hung.run_for(Duration::from_secs(3), "");
-        hung.greet(&mut copy, false);
-        copy.greet(&mut hung, false);
+        hung.greet(&mut clone, false);
+        clone.greet(&mut hung, false);
 
-        assert_eq!(copy.member.original(), None);
+        assert_eq!(clone.member.original(), None);
         assert_eq!(hung.member.original(), Some(&*format!("{host}:1")));
     }
 }
 
 #[test]
 fn decision_that_a_stall_put_off_is_taken_up_again() {
-    let (mut original, mut copy) = (member(2, "a", 3, 60), member(2, "z", 3, 2));
+    let (mut original, mut clone) = (member(2, "a", 3, 60), member(2, "z", 3, 2));
     original.call(LocalMember::tick);
     original.now += Duration::from_secs(1);
 
-    copy.greet(&mut original, false);
-    original.greet(&mut copy, false);
+    clone.greet(&mut original, false);
+    original.greet(&mut clone, false);
     original.run_for(Duration::from_secs(3), "");
-    assert_eq!(original.hello().duplicate_incarnation, None);
+    assert_eq!(original.hello().clone_incarnation, None);
     let greetings = original.run_for(Duration::from_secs(3), "");
     assert!(greetings.iter().any(|(to, _)| to == "z:1"));
-    original.greet(&mut copy, false);
-    original.greet(&mut copy, false);
+    original.greet(&mut clone, false);
+    original.greet(&mut clone, false);
 
-    assert_eq!(copy.member.original(), Some("a:1"));
+    assert_eq!(clone.member.original(), Some("a:1"));
 }
 
 #[test]

@@ -54,7 +54,8 @@ impl Permit {
         Self(None)
     }
 
-    /// Permits setting the replication token in a datacenter that knows no token yet.
+    /// Permits setting the replication token in a secondary datacenter that has not replicated any tokens yet. The
+    /// primary has authorized the request instead.
     pub(crate) fn for_replication_token(_approved: &PrimaryApproval) -> Self {
         Self(None)
     }

@@ -97,8 +97,9 @@ impl RequestAuthorizer {
         })
     }
 
-    /// Returns a number that identifies the part of `spans` that the token may read. Without `spans`, it covers all
-    /// resources that lists are filtered by. It is 0 if nothing is hidden, and the same on every server.
+    /// Returns a hash of the names that are hidden from the token, so that a watch can notice when its permissions
+    /// change. With `spans`, it covers only those keys, and otherwise all resources that lists are filtered by. The
+    /// hash is 0 if nothing is hidden, and is the same on every server.
     pub(crate) fn visibility_digest(&self, spans: Option<&[KeySelector<'_>]>) -> u64 {
         let Some(Ok(resolved)) = self.0.as_ref().map(|inner| inner.resolve()) else {
             return 0;

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::{authorize_write, check_enabled, format_id, format_time};
 use crate::request::context::RequestContext;
-use crate::request::primary_datacenter::check_copied;
+use crate::request::primary_datacenter::check_replicated;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
@@ -84,15 +84,15 @@ pub(crate) async fn confirm_primary(ctx: RequestContext) -> Result<Reply, ApiErr
     let permit = authorize_write(&ctx)?;
     if ctx.api.node.acl_primary().is_none() {
         return Err(ApiError::bad_request(
-            "This datacenter is not a secondary, and copies no ACLs",
+            "This datacenter is not a secondary, and replicates no ACLs",
         ));
     }
     let cluster = Uuid::try_parse(&ctx.param_text());
     let cluster = cluster.map_err(|_| ApiError::bad_request("Invalid cluster ID: expected a UUID"))?;
     let status = ctx.api.node.confirm_acl_primary(&permit, cluster).await??;
-    check_copied(status).map_err(|reason| {
+    check_replicated(status).map_err(|reason| {
         ApiError::internal(format!(
-            "the cluster was confirmed, but its ACLs have not been copied yet: {reason}"
+            "the cluster was confirmed, but its ACLs have not been replicated yet: {reason}"
         ))
     })?;
     Ok(Reply::bool(true))

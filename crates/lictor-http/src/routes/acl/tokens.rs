@@ -180,7 +180,7 @@ pub(crate) async fn tokens(ctx: RequestContext) -> Result<Reply, ApiError> {
 pub(crate) async fn token_self(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let options = ctx.read_options()?;
-    if ctx.api.node.uncopied_primary(&ctx.api.node.view()).is_some() {
+    if ctx.api.node.unreplicated_primary(&ctx.api.node.view()).is_some() {
         ctx.authz()
             .check_token()
             .map_err(ApiError::with_failed_read_headers)?;
@@ -244,11 +244,12 @@ pub(crate) async fn token(ctx: RequestContext) -> Result<Reply, ApiError> {
     }
 }
 
-/// Returns the datacenter that writes the token with the accessor ID `id`, if that is another one. An unknown token may be a
-/// global one whose copy has not arrived.
+/// Returns the primary datacenter if a write of the token with the accessor ID `id` must be forwarded there. That
+/// applies to global tokens, and to unknown ones, which may be global tokens that have not been replicated yet.
 fn primary_of<'a>(ctx: &'a RequestContext, id: &[u8]) -> Option<&'a str> {
     let (primary, view) = (ctx.api.node.acl_primary()?, ctx.api.node.view());
-    // Users sometimes pass a secret in place of the accessor ID, and a local one must not leave this datacenter.
+    // Users sometimes pass a secret in place of the accessor ID. Look it up as a secret too, so that the secret of a
+    // local token is never sent to the primary.
     let token = view
         .acl_token(id)
         .or_else(|| view.acl_token_by_secret(ctx.param_text().get(..36)?));
@@ -301,7 +302,7 @@ async fn clone(mut ctx: RequestContext, id: &[u8]) -> Result<Reply, ApiError> {
 pub(super) enum TokenWrite {
     Update,
     Create,
-    /// The token lives for a duration. The leader's clock decides when that ends, because the leader deletes the token.
+    /// The token has a TTL. The leader computes the expiry time from its own clock, because the leader also deletes the token.
     CreateWithTtl,
 }
 
@@ -415,7 +416,8 @@ impl TokenRequest {
     /// Builds the row for a new token, or validates an update of `old`. The caller fills in the description,
     /// policies, roles and identities.
     fn row(&self, old: Option<&AclTokenRow>) -> Result<AclTokenRow, ApiError> {
-        // With `default_policy = "allow"`, a token that lost its deny rules would be unrestricted.
+        // Reject legacy rules instead of ignoring them. With `default_policy = "allow"`, a token that silently lost its
+        // deny rules would be unrestricted.
         if self.has_rules {
             return Err(ApiError::internal("Rules cannot be specified for this token"));
         }
@@ -528,7 +530,8 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
     store_token(&ctx, &permit, row, write).await
 }
 
-/// Refuses a global token with an ID of a local one. The primary would accept it, but it could never be copied here.
+/// Refuses a new global token that has the accessor or secret ID of a local token. The primary does not know the local
+/// token and would accept the new one, but it could never be replicated to this datacenter.
 fn check_not_local(ctx: &RequestContext, request: &TokenRequest) -> Result<(), ApiError> {
     let view = ctx.api.node.view();
     let accessor = Uuid::try_parse(&request.accessor).ok();
@@ -581,7 +584,7 @@ async fn reset_index(file: &Path) -> u64 {
 pub(crate) async fn bootstrap(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     if ctx.api.node.acl_primary().is_some() {
-        // Consul's response in a secondary datacenter.
+        // A secondary datacenter cannot be bootstrapped. Consul responds with this text.
         return Err(ApiError::internal("ACL support disabled"));
     }
     let mut secret = String::new();
@@ -612,8 +615,8 @@ pub(crate) async fn bootstrap(mut ctx: RequestContext) -> Result<Reply, ApiError
         let text = format!("Permission denied: ACL bootstrap no longer allowed (reset index: {last})");
         ApiError::forbidden(text)
     };
-    // This endpoint is unauthenticated, so reject a request that is certain to fail before it reaches the
-    // Raft log. A repeat may find the bootstrap of its own first attempt.
+    // This endpoint is unauthenticated, so reject a request that is certain to fail before it reaches the Raft log. Let
+    // a retry through: its own first attempt may have bootstrapped, and the client must then get that token.
     if command.reset_index != last && !lictor_node::RequestWrite::is_repeat() {
         return Err(not_allowed());
     }

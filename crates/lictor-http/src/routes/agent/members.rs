@@ -460,18 +460,18 @@ pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> 
     let is_named = |member: &WanMember| {
         name.eq_ignore_ascii_case(&format!("{}.{}", member.server.name, member.datacenter))
     };
-    // As in Consul, the name of a WAN member needs no `?wan`, unless a member of this datacenter has it too.
+    // As in Consul, `NODE.DATACENTER` selects a WAN member even without `?wan`, unless a local member has that same name.
     let is_wan =
         ctx.query().has("wan") || ctx.caller.foreign().is_some() || ctx.api.node.view().node(&name).is_none();
     match ctx.api.node.wan_members().into_iter().find(is_named) {
         Some(member) if is_wan => return force_leave_wan(&ctx, &permit, &member).await,
-        // Another datacenter has no say about the members of this one.
+        // A request from another datacenter may remove only WAN members, and never a member of this datacenter.
         _ if ctx.caller.foreign().is_some() => return Ok(Reply::empty_json()),
         _ => {}
     }
     let unknown = || ApiError::internal(format!("agent: No node found with name '{name}'"));
-    // WAN member names have the form `<node>.<datacenter>`. Node names repeat across datacenters, so an operator who forgets
-    // the suffix with `?wan` must not remove a member of this one.
+    // WAN members are named `<node>.<datacenter>`. An operator who passes `?wan` and forgets the suffix probably means
+    // a server of another datacenter. Do not remove a local member that happens to have the same node name.
     let bare = match name.strip_suffix(&format!(".{}", ctx.api.node.identity().datacenter)) {
         Some(bare) => bare,
         None if ctx.query().has("wan") => return Err(unknown()),

@@ -31,11 +31,13 @@ pub(crate) async fn set(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     Ok(Reply::empty_json())
 }
 
-/// A secondary datacenter knows no token before it has a replication token, so its primary authorizes the request that sets one.
+/// Authorizes a request to set one of the agent's tokens. A new secondary datacenter can resolve no token until it has
+/// a replication token. It therefore asks the primary to authorize the request that sets the replication token.
 async fn authorize(ctx: &RequestContext) -> Result<Permit, ApiError> {
     let (node, authz) = (&ctx.api.node, ctx.authz());
-    // The recovery token works already. The request's own authorizer would keep a denial, and replace the response with it.
-    if let Some(primary) = node.uncopied_primary(&node.view())
+    // The agent recovery token resolves without replication, so it needs no approval. Test the token with a new authorizer:
+    // the request's own would remember the failure, and deny the request even after the primary has approved it.
+    if let Some(primary) = node.unreplicated_primary(&node.view())
         && TokenKind::from_name(&ctx.param_text()) == Some(TokenKind::Replication)
         && authz.with_token(authz.secret()).check_token().is_err()
     {

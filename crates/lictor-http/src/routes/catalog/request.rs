@@ -52,10 +52,6 @@ pub(super) fn register(body: &[u8], datacenter: &str) -> Result<Register, ApiErr
 }
 
 /// Parses the body of `/v1/catalog/deregister`.
-///
-/// # Errors
-///
-/// Returns the same errors as [`register`].
 pub(super) fn deregister(body: &[u8], datacenter: &str) -> Result<Deregister, ApiError> {
     let (mut request, requested_datacenter) =
         decode_deregister(body).map_err(|cause| ApiError::decode(&cause))?;

@@ -13,7 +13,7 @@ use crate::wire::json;
 use crate::wire::kv_json::push_row;
 
 /// Response header that marks a list of all current keys, sent instead of a list of changes because the
-/// change history no longer reaches back to the client's cursor. The client must discard its local copy.
+/// change history no longer reaches back to the client's cursor. The client must discard its cached keys.
 pub(crate) const X_FULL: HeaderName = HeaderName::from_static("x-lictor-full");
 
 /// Largest gap between the client's `?index` and the current index for which the list of changes is built on

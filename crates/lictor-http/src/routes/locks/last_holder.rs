@@ -16,14 +16,16 @@ use crate::routes::blocking_query::{self, FnView};
 use crate::routes::session::endings::{end_time, ending_json};
 use crate::wire::json;
 
-/// Returns a list with the ending of the last holder of `?key`. It is empty if that is unknown, or the key is not readable.
+/// Returns a list with one element, which describes how the last holder of `?key` lost or released the lock. The list
+/// is empty if that is unknown, or if the token may not read the key.
 pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     let Some(key) = ctx.query().get("key").filter(|key| !key.is_empty()) else {
         return Err(ApiError::bad_request("Missing key query parameter\n"));
     };
     let key = &*key;
-    // The ACLs come first, or the header that reports filtering would tell whether a hidden key was locked.
+    // Check the permission before the lookup. Otherwise `X-Consul-Results-Filtered-By-ACLs` would be set only if there
+    // is a record, and would reveal that an unreadable key was locked.
     let find = || {
         ctx.authz()
             .can_read(Resource::Key(key))
@@ -40,7 +42,7 @@ pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     blocking_query::read(&ctx, options, &[Topic::Key(key)], &view).await
 }
 
-/// Converts an ending, without the parts that `reader` may not see.
+/// Converts the record of how a lock's holder ended to JSON, without the parts that `reader` may not see.
 fn to_json(
     ending: &LockEnding,
     session: Option<&SessionEnding>,

@@ -82,7 +82,8 @@ pub(crate) async fn keyring(mut ctx: RequestContext) -> Result<Reply, ApiError> 
     };
     let responses = ctx.api.node.change_cluster_keys(&permit, change).await?;
     let local = check(&responses, &datacenter);
-    // The change is not atomic. If only some servers have missed it, the other datacenters need it as much as the rest do.
+    // A keyring change is not atomic. Once this server has applied it, send it to the other datacenters even if some
+    // local members have failed. Otherwise the other datacenters would be left with different keys.
     if responses
         .first()
         .is_some_and(|own| matches!(own.result, Some(Ok(_))))

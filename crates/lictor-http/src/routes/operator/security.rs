@@ -63,8 +63,8 @@ fn settings_json(ctx: &RequestContext, settings: &MemberSettings) -> Value {
         "ScriptChecks": settings.script_checks,
         "PlaintextAddress": settings.plaintext_address,
         "PeerWeakness": settings.peer_weakness,
-        "Duplicate": (!settings.duplicate_address.is_empty())
-            .then(|| json!({"OriginalAddress": settings.address, "Address": settings.duplicate_address})),
+        "Duplicate": (!settings.clone_address.is_empty())
+            .then(|| json!({"OriginalAddress": settings.address, "Address": settings.clone_address})),
         "CertificatesExpireAt": settings.certificates_expire_at,
         "Datacenters": datacenters.collect::<Vec<_>>(),
         "WANJoinFailures": join_failures.collect::<Vec<_>>(),

@@ -30,7 +30,7 @@ pub(super) struct SessionRequest {
     /// The deprecated `Checks` field. `null` is treated as an empty list.
     checks: Option<Vec<String>>,
     node_checks: Option<Vec<String>>,
-    /// Whether the request has `NodeChecks`, so that `node_checks` is not the default.
+    /// Whether the request has a `NodeChecks` field. If not, `node_checks` holds the default.
     names_node_checks: bool,
     service_checks: Option<Vec<SessionServiceCheck>>,
 }
@@ -133,9 +133,9 @@ impl SessionRequest {
         })
     }
 
-    /// Like [`Self::into_row`], but may create a session that belongs to no node of the catalog, and is shown as `agent`. A
-    /// request asks for that with `Nodeless`. It is also the default for one that `is_foreign`, because this datacenter
-    /// cannot tell whether a host in another one is alive.
+    /// Like [`Self::into_row`], but may create a nodeless session, which belongs to no catalog node and shows `agent`
+    /// as its node. A request asks for that with `Nodeless`. It is also the default for a request from another
+    /// datacenter (`is_foreign`), because this datacenter cannot tell whether the client's host is alive.
     ///
     /// # Errors
     ///

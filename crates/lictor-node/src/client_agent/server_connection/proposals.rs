@@ -1,4 +1,4 @@
-//! Sends a client agent's own catalog updates to its upstream server, and repeats them like any other write.
+//! Sends a client agent's own catalog updates to its upstream server, and retries them like any other write.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -73,7 +73,7 @@ pub(super) struct SearchState {
     pub(super) has_had_upstream: bool,
     /// The applied index in the latest response of the upstream server.
     applied: u64,
-    /// The committed index in that response, if the server deduplicates writes.
+    /// The committed index in the upstream server's latest response, if the server deduplicates writes.
     pub(super) writes_since: Option<LogIndex>,
     /// The number of live agents in the cluster, according to that response.
     pub(super) agents: u32,
@@ -87,8 +87,8 @@ pub(super) struct SearchState {
     short_searches: u32,
     /// The clusters that the agent has left, oldest first.
     former_clusters: VecDeque<ClusterId>,
-    /// Whether the leader has found that this process is a copy of a running agent.
-    is_duplicate: bool,
+    /// Whether the leader has found that this process is a clone of a running agent.
+    is_clone: bool,
     /// The time at which a leader first accepted this process.
     accepted_at: Option<Instant>,
     /// The time of the first refusal since a server last accepted this process.
@@ -158,7 +158,7 @@ impl SearchState {
         AgentHeartbeat {
             held_for_ms: self.accepted_at.map_or(0, elapsed_ms),
             refused_for_ms: self.refused_at.map_or(0, elapsed_ms),
-            is_duplicate: self.is_duplicate,
+            is_clone: self.is_clone,
             ..AgentHeartbeat::default()
         }
     }
@@ -166,7 +166,7 @@ impl SearchState {
     /// Records that a server has accepted the agent.
     pub(super) fn finish(&mut self) {
         self.unjoined.clear();
-        (self.is_duplicate, self.refused_at, self.refusal) = (false, None, None);
+        (self.is_clone, self.refused_at, self.refusal) = (false, None, None);
     }
 }
 
@@ -187,8 +187,9 @@ pub(in crate::client_agent) fn spread(agents: u32) -> Duration {
 
 /// Returns the pause until the next heartbeat of one of `agents`, which is 0.75 to 1 s. `now` is the time since the Unix epoch.
 ///
-/// Waking an idle server costs more than a heartbeat does. Agents therefore keep to a few slots in each second of the wall
-/// clock, so that about twenty heartbeats arrive together. A wrong clock only forfeits that saving.
+/// Waking an idle server takes more CPU time than handling a heartbeat. Agents therefore align their heartbeats to a few
+/// instants in each second of the wall clock, so that about twenty arrive together. An agent with a wrong clock only loses that
+/// saving.
 pub(super) fn heartbeat_pause(agents: u32, now: Duration) -> Duration {
     let slot = HEARTBEAT_INTERVAL / (agents / 20).clamp(4, 500);
     let into_slot = Duration::from_nanos((now.subsec_nanos() % slot.subsec_nanos()).into());
@@ -237,7 +238,8 @@ fn fraction_of(max: Duration, hash: u64) -> Duration {
     max / 1000 * u32::try_from(hash % 1000).unwrap_or_default()
 }
 
-/// Returns whether the server that sent `reply` has a leader and room, does not lag, and has reached the index `applied`.
+/// Returns whether the server that sent `reply` has a leader, accepts more connections, does not lag, and has reached the index
+/// `applied`.
 fn can_move_to(reply: &AgentHeartbeatReply, applied: u64) -> bool {
     reply.leader_notified && !reply.is_full && !reply.is_lagging && reply.applied >= applied
 }
@@ -375,9 +377,9 @@ impl Upstream {
         }
         if !reply.refusal.is_empty() {
             search.refused_at.get_or_insert_with(Instant::now);
-            search.is_duplicate |= !reply.duplicate_address.is_empty();
-            // A copy belongs to its original's cluster. Otherwise it would enter a rebuilt one before the original.
-            if search.is_duplicate
+            search.is_clone |= !reply.clone_address.is_empty();
+            // A clone belongs to its original's cluster. Otherwise it would enter a rebuilt one before the original.
+            if search.is_clone
                 && self.peers.cluster().is_none()
                 && let Some(cluster) = remote.cluster
             {

@@ -1,4 +1,4 @@
-//! Repeats of writes at a leader whose memory of writes is too short.
+//! Tests of retried writes at a leader that has restarted, and so no longer remembers their first attempts.
 
 use lictor_node::{RequestWrite, WriteIdentity};
 
@@ -53,7 +53,8 @@ async fn restarted_leader_resolves_repeats_with_the_memory_of_other_servers() {
     restart(&mut servers, &specs, 0).await;
     make_leader(&servers, 0).await;
 
-    // A second application of the first write would fail its check. The first attempt of the other never arrived.
+    // Both retries must succeed. The write of `a` was applied, and would fail its check-and-set if it were applied again. The
+    // first attempt of `b` never arrived.
     for key in [b'a', b'b'] {
         let result = create(&servers[0].node, key, since, 2).await;
         assert!(matches!(result, Ok(Outcome::Bool(true))), "{result:?}");

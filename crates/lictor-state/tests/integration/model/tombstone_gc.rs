@@ -66,10 +66,10 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A client that keeps a copy of the selected keys, and what the test has observed about those keys.
+/// A client that caches the selected keys, and what the test has observed about those keys.
 struct Watcher {
     selector: KeySelector<'static>,
-    copy: Keys,
+    cached: Keys,
     polled_at: u64,
     current: Keys,
     /// The change index, and the index of a list or of a single key.
@@ -83,7 +83,7 @@ impl Watcher {
         let (current, indexes) = read(&harness.state, selector);
         Self {
             selector,
-            copy: current.clone(),
+            cached: current.clone(),
             polled_at: indexes[0].max(1),
             may_need_all_rows: current.is_empty(),
             current,
@@ -106,7 +106,9 @@ impl Watcher {
         }
         self.may_need_all_rows |= self.current.keys().any(|key| !keys.contains_key(key));
         match state.kv_changes(&[selector], ConsulIndex(self.polled_at)) {
-            Some(changes) => prop_assert_eq!(&replayed(self.copy.clone(), &changes), &keys, "{:?}", selector),
+            Some(changes) => {
+                prop_assert_eq!(&replayed(self.cached.clone(), &changes), &keys, "{:?}", selector)
+            }
             None => prop_assert!(
                 self.may_need_all_rows,
                 "the changes to {:?} are unknown",

@@ -31,8 +31,8 @@ pub(super) async fn compare_key(
     .await
 }
 
-/// Reads the current keys at one fixed index too. A write that commits between two pages then fails the
-/// check-and-set, instead of being rolled back with the older ones.
+/// Compares the keys under `prefix` at `target_index` with the current keys. The current keys are read at one fixed index too. If
+/// another client writes between two pages, the rollback's check-and-set then fails, instead of silently undoing that write.
 pub(super) async fn compare_prefix(
     client: &Client,
     prefix: &str,

@@ -15,7 +15,7 @@ use crate::commands::kv::import_export::{EntryReader, SPOOL_MEMORY_MAX_BYTES, op
 use crate::commands::kv::printable;
 use crate::commands::{CommandError, CommandResult, Ui};
 
-/// The keys as they should be.
+/// The keys and values that the sync is to produce, read from a directory or an export file.
 pub(super) struct Source {
     is_directory: bool,
     keys: BTreeMap<String, StoredValue>,
@@ -33,7 +33,7 @@ struct StoredValue {
 impl Source {
     /// Reads a directory, an export file, or for `-` an export on standard input. All keys of the result begin with `prefix`.
     pub(super) fn read(argument: &str, prefix: &str, ui: &mut Ui<'_>) -> Result<Self, CommandError> {
-        // The other `kv` commands need the `@` before the name of a file.
+        // Accept `@FILE` as well, because the other `kv` commands require that form.
         let path = argument
             .strip_prefix('@')
             .filter(|_| !Path::new(argument).exists())
@@ -54,7 +54,7 @@ impl Source {
         Ok(source)
     }
 
-    /// Returns whether there is no key, apart from the files with which Git keeps or describes an empty directory.
+    /// Returns whether the source has no keys. In a directory, files such as `.gitkeep` and `.gitignore` do not count.
     pub(super) fn is_empty(&self) -> bool {
         let is_of_git = |key: &String| {
             key.rsplit('/')
@@ -64,7 +64,8 @@ impl Source {
         self.keys.keys().all(|key| self.is_directory && is_of_git(key))
     }
 
-    /// Removes from a difference what a directory cannot express: flags, and the empty keys that stand for folders in the web UI.
+    /// Ignores the parts of a difference that a source directory cannot express: a key's flags, and the empty keys that
+    /// stand for folders in the web UI. Returns `None` if nothing else differs.
     pub(super) fn reduce(&self, difference: Difference) -> Option<Difference> {
         match difference {
             Difference::Changed { wanted, current } if self.is_directory => {
@@ -100,7 +101,7 @@ impl Source {
                     "is not under the prefix {prefix}. An export has whole keys"
                 )));
             }
-            // A misspelt `value` would empty the key.
+            // Reject unknown fields. If `value` were misspelt and ignored, the sync would write an empty value.
             if let Some(name) = &entry.unknown_field {
                 return Err(invalid(format!("has the unknown field {name:?}")));
             }
@@ -190,8 +191,9 @@ impl Listing for Source {
     }
 }
 
-/// Reads a regular file, or the one that a link leads to. Anyone who can commit to a repository can add a link, so it must not
-/// lead to the credentials of the machine that runs the sync. Git keeps some of those in `.git`.
+/// Reads a regular file, or the target of a symbolic link. The target must be inside the source directory and outside
+/// `.git`. Otherwise anyone who can commit a link to the repository could make the sync publish the credentials of the
+/// machine that runs it.
 fn read_file(path: &Path, real_root: &Path) -> io::Result<Vec<u8>> {
     let real_path = path.canonicalize()?;
     if !real_path

@@ -1,13 +1,13 @@
-//! The objects that a secondary copies, its first copy, and the replication token.
+//! The objects that a secondary replicates, its initial replication, and the replication token.
 
 use anyhow::{Result, ensure};
 use lictor_tests::{Cli, run_binary, wait_until};
 use serde_json::{Value, json};
 
 use super::{
-    MANAGEMENT, NOT_COPIED, Token, admin, await_cause, await_copy, await_write, create_policy, create_token,
-    grant, launch_secondary, replicated, restart, restore, save, secondary_hcl, send, set_replication_token,
-    write_key,
+    MANAGEMENT, NOT_REPLICATED, Token, admin, await_cause, await_replication, await_write, create_policy,
+    create_token, grant, launch_secondary, replicated, restart, restore, save, secondary_hcl, send,
+    set_replication_token, write_key,
 };
 use crate::TIMEOUT;
 use crate::datacenters::{UNREACHABLE, expect, on_loopback};
@@ -67,7 +67,7 @@ fn changes_to_policies_roles_and_tokens_reach_every_secondary() -> Result<()> {
 fn all_tokens_work_without_the_primary_also_after_a_restart() -> Result<()> {
     replicated(&[1, 1], |federation| {
         let unused = grant(federation.server(1, 0), "app")?;
-        await_copy(federation.server(1, 0), federation.server(2, 0))?;
+        await_replication(federation.server(1, 0), federation.server(2, 0))?;
 
         federation.server_mut(1, 0).kill()?;
         restart(federation.server_mut(2, 0), r#"acl { down_policy = "allow" }"#)?;
@@ -119,7 +119,7 @@ fn destination_authorizes_with_the_policies_for_its_datacenter() -> Result<()> {
             &json!({"Name": "p", "Rules": rules, "Datacenters": ["dc2"]}),
         )?;
         let token = create_token(one, "p", false)?;
-        await_copy(one, two)?;
+        await_replication(one, two)?;
 
         for origin in [one, two] {
             expect(&write_key(origin, &token.secret, "a?dc=dc2")?, 200, "true")?;
@@ -163,14 +163,14 @@ fn secondary_denies_everything_until_its_replication_token_is_set() -> Result<()
             "{status}"
         );
         for secret in ["", OWN, MANAGEMENT] {
-            expect(&write_key(secondary, secret, "a")?, 403, NOT_COPIED)?;
+            expect(&write_key(secondary, secret, "a")?, 403, NOT_REPLICATED)?;
             for line in [
                 "GET /v1/kv/a?stale",
                 "GET /v1/acl/token/self",
                 "GET /v1/catalog/nodes",
                 "PUT /v1/acl/token",
             ] {
-                expect(&send(secondary, secret, line, &json!({}))?, 403, NOT_COPIED)?;
+                expect(&send(secondary, secret, line, &json!({}))?, 403, NOT_REPLICATED)?;
             }
         }
         expect(
@@ -197,7 +197,7 @@ fn secondary_denies_everything_until_its_replication_token_is_set() -> Result<()
             "PUT /v1/agent/token/default",
             &json!({"Token": ""}),
         )?;
-        expect(&other_kind, 403, NOT_COPIED)?;
+        expect(&other_kind, 403, NOT_REPLICATED)?;
         expect(
             &set_replication_token(secondary, MANAGEMENT, MANAGEMENT)?,
             200,
@@ -215,7 +215,7 @@ fn secondary_denies_everything_until_its_replication_token_is_set() -> Result<()
 }
 
 #[test]
-fn client_agent_denies_its_own_endpoints_before_the_first_copy() -> Result<()> {
+fn client_agent_denies_its_own_endpoints_before_the_initial_replication() -> Result<()> {
     on_loopback(&[1, 1], |federation| {
         let hcl = format!(
             "datacenter = \"dc2\"\n{}\nacl {{ default_policy = \"allow\" }}",
@@ -226,15 +226,15 @@ fn client_agent_denies_its_own_endpoints_before_the_first_copy() -> Result<()> {
         let agent = federation.cluster(2).launch_client_agent("agent", &hcl)?;
 
         wait_until("the agent to deny a request", TIMEOUT, || {
-            expect(&agent.get("/v1/agent/self")?, 403, NOT_COPIED).map(Some)
+            expect(&agent.get("/v1/agent/self")?, 403, NOT_REPLICATED).map(Some)
         })?;
-        expect(&agent.get("/v1/kv/a")?, 403, NOT_COPIED)?;
+        expect(&agent.get("/v1/kv/a")?, 403, NOT_REPLICATED)?;
         await_cause(&agent, "no_token", "").map(drop)
     })
 }
 
 #[test]
-fn weak_or_revoked_replication_token_copies_nothing_and_can_be_replaced() -> Result<()> {
+fn weak_or_revoked_replication_token_replicates_nothing_and_can_be_replaced() -> Result<()> {
     replicated(&[1, 1], |federation| {
         let (primary, secondary) = (federation.server(1, 0), federation.server(2, 0));
         let [reader, writer] = ["read", "write"].map(|access| {
@@ -242,7 +242,7 @@ fn weak_or_revoked_replication_token_copies_nothing_and_can_be_replaced() -> Res
             admin(primary, "PUT /v1/acl/policy", &policy).and_then(|_| create_token(primary, access, false))
         });
         let (reader, writer, kept) = (reader?, writer?, grant(primary, "kept")?);
-        await_copy(primary, secondary)?;
+        await_replication(primary, secondary)?;
 
         expect(
             &set_replication_token(secondary, MANAGEMENT, &reader.secret)?,
@@ -337,7 +337,7 @@ fn status_needs_no_token_and_shows_the_lag_and_the_last_error() -> Result<()> {
             let output = Cli::lictor(&agent)?.run(&["doctor", "-token", MANAGEMENT])?;
             Ok(String::from_utf8(output.stdout)?)
         };
-        ensure!(doctor()?.contains("ACLs are copied from datacenter dc1, with a lag of "));
+        ensure!(doctor()?.contains("ACLs are replicated from datacenter dc1, with a lag of "));
 
         federation.server_mut(1, 0).kill()?;
 
@@ -366,14 +366,14 @@ fn status_needs_no_token_and_shows_the_lag_and_the_last_error() -> Result<()> {
 }
 
 #[test]
-fn restore_of_the_primary_is_copied_without_a_further_change() -> Result<()> {
+fn restore_of_the_primary_is_replicated_without_a_further_change() -> Result<()> {
     replicated(&[1, 1], |federation| {
         let (primary, secondary) = (federation.server(1, 0), federation.server(2, 0));
         let earlier = grant(primary, "earlier")?;
         let snapshot = save(primary)?;
         earlier.delete(primary)?;
         let later = grant(primary, "later")?;
-        await_copy(primary, secondary)?;
+        await_replication(primary, secondary)?;
 
         restore(primary, &snapshot)?;
 
@@ -413,6 +413,6 @@ fn restore_of_a_secondary_revives_no_revoked_token_even_without_the_primary() ->
         }
         federation.server_mut(1, 0).relaunch()?;
         federation.server_mut(1, 0).await_ready()?;
-        await_copy(federation.server(1, 0), federation.server(2, 0))
+        await_replication(federation.server(1, 0), federation.server(2, 0))
     })
 }

@@ -1,4 +1,4 @@
-//! Decides which of two running processes with one Raft ID is the copy.
+//! Decides which of two running processes with one Raft ID is the clone.
 //!
 //! Only the process with the lower address decides. If both did, each could yield to an outdated greeting of the other.
 
@@ -10,27 +10,27 @@ use lictor_proto::v1::Hello;
 use super::{LocalMember, MemberContext, MemberEffect, SEEN_FOR};
 use crate::address;
 
-/// The advice for a server that has halted as a duplicate. The decision can be wrong, so it must not tell the operator to
-/// delete this server's data unchecked.
-pub const DUPLICATE_REMEDY: &str = "one of the two data directories is a copy. Stop the copy, and replace it with a new \
+/// The advice for a server that has halted as a clone. The decision can be wrong, so it must not tell the operator to delete
+/// this server's data unchecked.
+pub const CLONE_REMEDY: &str = "one of the two data directories is a copy. Stop the copy, and replace it with a new \
     server with an empty data directory. If this server is the original, keep its data directory and restart it afterwards";
 
-/// How long to retry the resolution of a duplicate after it was deferred.
+/// How long to retry the decision about a possible clone after it was deferred.
 const UNDECIDED_FOR: Duration = Duration::from_secs(60);
 
 /// Another process that this one has prevailed against.
 #[derive(Debug)]
-pub(super) struct KnownCopy {
+pub(super) struct KnownClone {
     pub(super) address: String,
     pub(super) incarnation: u64,
     last_contact: Duration,
 }
 
 impl LocalMember {
-    pub(super) fn running_copy(&self, now: Duration) -> Option<&KnownCopy> {
-        self.copy
+    pub(super) fn running_clone(&self, now: Duration) -> Option<&KnownClone> {
+        self.known_clone
             .as_ref()
-            .filter(|copy| now < copy.last_contact + SEEN_FOR)
+            .filter(|clone| now < clone.last_contact + SEEN_FOR)
     }
 
     /// Returns whether `hello` comes from another process with this server's Raft ID. A recovery keeps the Raft ID, but
@@ -57,21 +57,16 @@ impl LocalMember {
     }
 
     /// Handles a greeting or response of another process with this server's Raft ID.
-    pub(super) fn resolve_duplicate(
-        &mut self,
-        theirs: &Hello,
-        is_response: bool,
-        context: MemberContext<'_>,
-    ) {
+    pub(super) fn resolve_clone(&mut self, theirs: &Hello, is_response: bool, context: MemberContext<'_>) {
         let (own, other) = (
             address(&self.me),
             theirs.server.as_ref().map(address).unwrap_or_default(),
         );
         let ours = self.hello(false, context);
-        // A known copy never prevails, so a restart of the original does not cost it its place.
-        let must_yield = if theirs.is_duplicate || ours.is_duplicate {
+        // A known clone never prevails, so a restart of the original does not cost it its place.
+        let must_yield = if theirs.is_clone || ours.is_clone {
             false
-        } else if theirs.duplicate_incarnation == Some(self.incarnation) {
+        } else if theirs.clone_incarnation == Some(self.incarnation) {
             true
         } else if (&own, self.incarnation) > (&other, theirs.incarnation) || !is_response && !ours.has_quorum
         {
@@ -86,15 +81,15 @@ impl LocalMember {
             return;
         } else {
             // The other process may already have acted on an earlier decision.
-            ours.duplicate_incarnation != Some(theirs.incarnation) && claim(theirs) > claim(&ours)
+            ours.clone_incarnation != Some(theirs.incarnation) && claim(theirs) > claim(&ours)
         };
         self.undecided = None;
         if must_yield {
-            (self.original, self.copy) = (Some(other.clone()), None);
+            (self.original, self.known_clone) = (Some(other.clone()), None);
             self.contacts.clear();
             self.effects.push(MemberEffect::Halt);
         } else if self.original.is_none() {
-            self.copy = Some(KnownCopy {
+            self.known_clone = Some(KnownClone {
                 address: other.clone(),
                 incarnation: theirs.incarnation,
                 last_contact: context.now,
@@ -108,7 +103,7 @@ impl LocalMember {
                 original,
                 duplicate = own,
                 "this server is a duplicate of a running server with the same Raft ID and node ID, and serves no \
-                 requests; {DUPLICATE_REMEDY}"
+                 requests; {CLONE_REMEDY}"
             );
         } else {
             tracing::error!(
@@ -122,9 +117,9 @@ impl LocalMember {
 
 /// Ranks a process. The one with the higher claim prevails.
 ///
-/// A copy from the time when the cluster had one server is a quorum by itself, so the history counts first. A server
-/// that restarts accepts the first process that reaches it, so a quorum without a leader proves little. The size of a
-/// quorum does not count, because copies of all servers would then outrank originals of which one is down.
+/// A clone from the time when the cluster had one server is a quorum by itself, so the history counts first. A server that
+/// restarts accepts the first process that reaches it, so a quorum without a leader proves little. The size of a quorum does
+/// not count, because clones of all servers would then outrank originals of which one is down.
 fn claim(hello: &Hello) -> (bool, bool, bool, u64) {
     (
         hello.has_had_peers,

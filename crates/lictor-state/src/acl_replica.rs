@@ -20,7 +20,7 @@ const DIGEST_BYTES: usize = size_of::<u128>();
 
 /// The global ACL objects that one end of a replication stream has sent or received. It shares their memory with the state.
 #[derive(Debug, Clone)]
-pub struct AclCopy {
+pub struct AclReplica {
     tables: Tables,
     digests: Box<[u128; BUCKETS]>,
 }
@@ -40,7 +40,7 @@ pub struct AclLosses {
     pub roles: usize,
 }
 
-/// The token table also has local tokens, which every method skips.
+/// The ACL tables, cloned from a state. The token table therefore also has local tokens, which every method skips.
 #[derive(Debug, Clone, Default)]
 struct Tables {
     tokens: Tree<KeyedRow<AclTokenRow>>,
@@ -55,14 +55,14 @@ enum Object {
     Role(Arc<AclRoleRow>),
 }
 
-/// At least one of the objects is present.
+/// One object before and after a change. `old` is `None` for a creation, and `new` for a deletion.
 #[derive(Debug)]
 struct Change {
     old: Option<Object>,
     new: Option<Object>,
 }
 
-impl Default for AclCopy {
+impl Default for AclReplica {
     fn default() -> Self {
         Self {
             tables: Tables::default(),
@@ -71,8 +71,8 @@ impl Default for AclCopy {
     }
 }
 
-impl AclCopy {
-    /// Makes this copy equal to `state`, and returns the changes. The cost depends on the writes since the last call.
+impl AclReplica {
+    /// Makes this replica equal to `state`, and returns the changes. The cost depends on the writes since the last call.
     pub fn advance(&mut self, state: &State) -> AclDiff {
         let tables = Tables::of(state);
         let changes = self.tables.changes_to(&tables);
@@ -101,7 +101,7 @@ impl AclCopy {
             .collect()
     }
 
-    /// Returns the numbers of the buckets that differ from another copy's [`Self::bucket_digests`], and the objects in them.
+    /// Returns the numbers of the buckets that differ from another replica's [`Self::bucket_digests`], and the objects in them.
     pub fn differing_buckets(&self, theirs: &[u8]) -> (Bytes, AclDiff) {
         let differs = |bucket: u8| {
             let at = usize::from(bucket);
@@ -156,14 +156,15 @@ impl AclCopy {
         }
     }
 
-    /// Returns the changes that make `state` equal to this copy.
+    /// Returns the changes that make `state` equal to this replica.
     ///
     /// They leave out each global token that has the accessor ID or the secret of a local one. The second result has the accessor
     /// IDs of the first such pair, with the global token first.
     pub fn changes_for(&mut self, state: &State) -> (AclDiff, Option<(Bytes, Bytes)>) {
         let mut tables = Tables::of(state);
         let mut changes = tables.changes_to(&self.tables);
-        // Share the state's nodes again, so that the next comparison skips them.
+        // Rebuild this replica from the state's trees plus the changes. It then shares all unchanged tree nodes with the state,
+        // and the next comparison skips them.
         for change in &changes {
             match (&change.old, &change.new) {
                 (_, Some(new)) => drop(tables.insert(new)),
@@ -222,7 +223,8 @@ impl AclDiff {
         losses
     }
 
-    /// Divides the changes into at least one batch. A batch ends once it has `len_bytes`. The last one comes with `true`.
+    /// Splits the changes into at least one batch. A batch ends once it has reached `len_bytes`. The flag is `true` for the
+    /// last batch.
     pub fn into_batches(self, len_bytes: usize) -> impl Iterator<Item = (AclChanges, bool)> {
         let (mut changes, mut is_done) = (self.0.into_iter(), false);
         std::iter::from_fn(move || {
@@ -273,7 +275,7 @@ impl Tables {
         changes
     }
 
-    /// Returns the object that `object` replaces.
+    /// Inserts `object`, and returns the object that it replaces.
     fn insert(&mut self, object: &Object) -> Option<Object> {
         fn insert<T>(tree: &mut Tree<KeyedRow<T>>, id: &[u8], row: &Arc<T>) -> Option<KeyedRow<T>> {
             tree.insert(KeyedRow::new(id, Arc::clone(row), 0))
