@@ -5,6 +5,7 @@
 # make install       install lictor and raft-kv-demo into BINDIR (default: cargo's bin directory)
 # make lint          check formatting, clippy, licences, advisories, the client's package and rustdoc
 # make doc           build the rustdoc of all crates
+# make site          build the manual as a site with search, and check its links; needs Python
 #
 # make nightly       run the suites below and `make dist`, or only those in SUITES, and print one table; the suites that run
 #                    for a chosen time share NIGHTLY_MINUTES=60
@@ -157,6 +158,10 @@ lint: deps
 doc: deps
 	cargo doc --no-deps --workspace
 	@echo "open $(TARGET_DIR)/doc/lictor/index.html"
+
+.PHONY: site
+site:
+	@scripts/site
 
 upgrade-baseline: deps
 	scripts/upgrade-baseline $(LICTOR_BASELINE)
