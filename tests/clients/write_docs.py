@@ -47,8 +47,6 @@ def render_section(config, by_kind):
     blocks = [config.get("text", "").strip()]
     if by_kind["row"]:
         blocks.append("\n".join([config["table"], *by_kind["row"]]))
-    elif "coverage" not in config:
-        blocks.append("\n".join(f"* {line}" for line in by_kind["ok"]))
     # Omit the log path, which is local to the machine that ran the test.
     blocks.append("\n".join(f"* **Failed:** {line.splitlines()[0].split(' (see ')[0]}" for line in by_kind["FAIL"]))
     if reasons := Counter(line.partition(": ")[2] for line in by_kind["skip"]):
