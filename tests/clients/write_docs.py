@@ -10,8 +10,8 @@ This page lists programs and libraries that were written for Consul and are test
 most of them with their own test suites. Each needs only the server address. Consul.NET, Micronaut and the PHP and Ruby clients
 have not been tested.
 
-`make clients` prints the result of each test, and regenerates this page. [`tests/clients`](../../tests/clients) has the test programs,
-and the patterns of the skipped tests.
+`make clients` prints the result of each test, and regenerates this page. [`tests/clients`](../../tests/clients) has the
+test programs, and the patterns of the skipped tests.
 
 | Client | Version | Test coverage | Passed | Failed | Skipped | Address setting |
 | --- | --- | --- | --- | --- | --- | --- |
