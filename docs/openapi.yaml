@@ -1509,7 +1509,7 @@ paths:
                       properties:
                         ACLsEnabled: {type: boolean}
                         ACLDefaultPolicy: {type: string, enum: [allow, deny]}
-                        ACLPrimary: {type: string, description: "The datacenter from which a server copies ACLs, or empty."}
+                        ACLPrimary: {type: string, description: "The datacenter from which a server replicates ACLs, or empty."}
                         DefaultTokenPermissions:
                           description: |
                             Those of `acl:write`, `operator:write`, `key:write`, `session:write` and `key:read` that the

@@ -49,13 +49,13 @@ groups:
             Tokens that were revoked in the primary datacenter may still work there.
           runbook: docs/operations/runbooks/acl-replication.md
 
-      # Only a leader that copies ACLs reports the lag.
+      # Only a leader that replicates ACLs reports the lag.
       - alert: LictorAclReplicationNotRunning
         expr: max by (job) (lictor_acl_replication_enabled) == 1 unless on (job) lictor_acl_replication_lag_seconds
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "No server of {{ $labels.job }} copies ACLs. It has no leader, or its leader lacks primary_datacenter."
+          summary: "No server of {{ $labels.job }} replicates ACLs. It has no leader, or its leader lacks primary_datacenter."
           runbook: docs/operations/runbooks/acl-replication.md
 
       - alert: LictorFrequentLeaderChanges

@@ -151,7 +151,7 @@ function describeNetworkError(): string {
 
 /** Returns the primary datacenter if `text` is the error of a secondary that has no copy of its ACLs yet. */
 export function uncopiedPrimary(text: string): string | undefined {
-  return /has not copied the ACLs of its primary datacenter (\S+)/.exec(text)?.[1];
+  return /has not replicated the ACLs of its primary datacenter (\S+)/.exec(text)?.[1];
 }
 
 function describeStatus(status: number, text: string): string {

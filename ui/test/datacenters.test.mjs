@@ -222,8 +222,8 @@ test("datacenters with separate ACLs each get only their own token", async () =>
 test("a secondary says why it denies requests before its first copy, and then continues", async () => {
   await startSecondary();
   await page.goto(`${remote.base}/ui/keys?in=app/`);
-  await waitForText("This datacenter has not copied the ACLs of dc1 yet");
-  await replicationDetails().getByText(/failed to copy from the primary datacenter dc1: .*ACL not found/).waitFor();
+  await waitForText("This datacenter has not replicated the ACLs of dc1 yet");
+  await replicationDetails().getByText(/failed to replicate from the primary datacenter dc1: .*ACL not found/).waitFor();
   await replicationDetails().getByText(/^at least \d+ s$/).waitFor();
   assert.equal(await page.getByRole("alert").count(), 1);
   await checkAppearance("first-copy");
@@ -232,7 +232,7 @@ test("a secondary says why it denies requests before its first copy, and then co
   await page.getByRole("dialog").getByLabel("ACL token").fill(MANAGEMENT);
   await button("Connect").click();
   await button("Log out").waitFor();
-  await waitForText("This datacenter has not copied the ACLs of dc1 yet");
+  await waitForText("This datacenter has not replicated the ACLs of dc1 yet");
   await allowReplication();
 
   await waitForText("remote red");
@@ -257,7 +257,7 @@ test("every view of a secondary shows the lag and the error while replication fa
   await local.crash();
   const banner = page.getByRole("alert").filter({ hasText: "ACL replication from dc1 has stopped" });
   await banner.getByText(/lag: ([5-9]|\d\d) s/).waitFor();
-  assert.match(await banner.innerText(), /revoked there keep working\.\s+Last error: failed to copy from the primary datacenter dc1/);
+  assert.match(await banner.innerText(), /revoked there keep working\.\s+Last error: failed to replicate from the primary datacenter dc1/);
   await replicationDetails().getByText("failing").waitFor();
   await checkAppearance("replication-stopped");
   await link("Key/Value").click();

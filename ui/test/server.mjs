@@ -86,7 +86,7 @@ export class Server {
   /** Waits until the server's node is in the catalog, which sessions require, or until it denies the read as a secondary without ACLs. */
   async #waitUntilReady() {
     const deadline = Date.now() + START_TIMEOUT_MS;
-    while (!/serfHealth|has not copied the ACLs/.test(await this.request("GET", `/v1/health/node/${this.name}`).catch(() => ""))) {
+    while (!/serfHealth|has not replicated the ACLs/.test(await this.request("GET", `/v1/health/node/${this.name}`).catch(() => ""))) {
       if (hasExited(this.child) || Date.now() > deadline) {
         throw new Error(`failed to start ${BINARY}: it exited or did not become ready before the timeout`);
       }

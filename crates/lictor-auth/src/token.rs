@@ -23,7 +23,7 @@ pub enum TokenError {
     NotBootstrapped,
     /// This is a secondary datacenter that has not yet replicated the ACLs of its primary. Holds the primary's name.
     #[error(
-        "Permission denied: this datacenter has not copied the ACLs of its primary datacenter {0} yet; \
+        "Permission denied: this datacenter has not replicated the ACLs of its primary datacenter {0} yet; \
          `lictor acl replication status` or /v1/acl/replication shows why"
     )]
     NotReplicated(String),

@@ -291,7 +291,7 @@ pub(crate) const ROOT: &[Key] = &[
         "with `-dev`, use a free port for each port that is not set, and list the ports in this file once ready (Lictor extension)")
         .flag("ports-file", "FILE"),
     key("primary_datacenter", Text,
-        "datacenter from which this one [copies](../operations/acl-replication.md) its policies, roles and global tokens")
+        "datacenter from which this one [replicates](../operations/acl-replication.md) its policies, roles and global tokens")
         .default_description("`datacenter`"),
     key("reconnect_timeout", Duration,
         "on a server, time after a client agent's failure at which its node is deregistered, unless the agent sets \
@@ -464,7 +464,7 @@ const ACL_TOKENS: &[Key] = &[
         "secret ID of a management token that each new leader creates if it is missing")
         .default_description("none; use `lictor acl bootstrap`").reloadable(),
     key("master", Text, "deprecated alias of `acl.tokens.initial_management`").reloadable(),
-    key("replication", Text, "token of the primary datacenter with `acl = \"write\"`, with which a secondary's leader copies ACLs").reloadable(),
+    key("replication", Text, "token of the primary datacenter with `acl = \"write\"`, with which a secondary's leader replicates ACLs").reloadable(),
     ignored("managed_service_provider"),
 ];
 

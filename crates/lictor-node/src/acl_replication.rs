@@ -217,13 +217,13 @@ impl AclReplication {
         let family = encoder.family(
             MetricKind::Gauge,
             "lictor.acl.replication.enabled",
-            "Whether this server is configured to copy ACLs from another datacenter (1) or not (0).",
+            "Whether this server is configured to replicate ACLs from another datacenter (1) or not (0).",
         );
         family.number(&[], f64::from(self.replica.acl_primary.get().is_some()));
         let family = encoder.family(
             MetricKind::Gauge,
             "lictor.acl.replication.lag_seconds",
-            "Time since the leader of a secondary datacenter last knew its copy of the primary's ACLs to be current, in seconds, \
+            "Time since the leader of a secondary datacenter last knew its replica of the primary's ACLs to be current, in seconds, \
              by the error that stops replication.",
         );
         if let Some(progress) = &*self.progress.borrow() {

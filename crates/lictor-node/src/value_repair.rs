@@ -81,9 +81,9 @@ struct ScrubStatus {
 /// The reason why no server provided a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 enum FetchError {
-    #[error("no other server has an intact copy")]
+    #[error("no other server has an intact replica")]
     Lost,
-    #[error("no reachable server has an intact copy")]
+    #[error("no reachable server has an intact replica")]
     Unreachable,
 }
 
@@ -142,7 +142,7 @@ impl ValueRepairer {
                 if is_replaced && let Some(suppressed) = self.repair_log.try_acquire(now()) {
                     tracing::warn!(
                         suppressed,
-                        "repaired a corrupt value with an intact copy; check the disk"
+                        "repaired a corrupt value with an intact replica; check the disk"
                     );
                 }
             }
@@ -248,12 +248,12 @@ impl ValueRepairer {
         );
         encoder.gauge(
             "lictor.values.lost",
-            "Number of corrupt or missing values of which no other server has an intact copy either.",
+            "Number of corrupt or missing values of which no other server has an intact replica either.",
             health.lost,
         );
         encoder.counter(
             "lictor.values.repaired_total",
-            "Total number of corrupt or missing values that were replaced with an intact copy.",
+            "Total number of corrupt or missing values that were replaced with an intact replica.",
             health.repaired,
         );
         encoder.counter(

@@ -16,7 +16,7 @@ use crate::TIMEOUT;
 
 /// The secret of the primary's management token.
 const MANAGEMENT: &str = "d1000000-1111-4222-8333-444444444444";
-const NOT_REPLICATED: &str = "has not copied the ACLs of its primary datacenter dc1";
+const NOT_REPLICATED: &str = "has not replicated the ACLs of its primary datacenter dc1";
 
 /// Returns the configuration of a datacenter that has its own ACLs.
 fn primary_hcl(management: &str) -> String {

@@ -72,7 +72,7 @@ export function AwaitingFirstCopy({ primary }: { primary: string }): JSX.Element
   return (
     <div class="page" tabIndex={0}>
       <div role="alert">
-        <EmptyState title={`This datacenter has not copied the ACLs of ${primary} yet`}>
+        <EmptyState title={`This datacenter has not replicated the ACLs of ${primary} yet`}>
           <p>Until it has a copy from its primary datacenter, it denies all requests, even those with a valid token. This page continues when the copy arrives.</p>
         </EmptyState>
       </div>

@@ -309,7 +309,7 @@ impl Replicator<'_> {
                 return None;
             }
             Some(known) => format!(
-                "the ACLs here were copied from another cluster, in datacenter {}",
+                "the ACLs here were replicated from another cluster, in datacenter {}",
                 known.datacenter
             ),
             None => "this datacenter has ACL objects of its own".to_owned(),
@@ -330,7 +330,7 @@ impl Replicator<'_> {
         let failed = |reason: &dyn std::fmt::Display| {
             failure(
                 Cause::Other,
-                format_args!("failed to store the copied ACLs: {reason}"),
+                format_args!("failed to store the replicated ACLs: {reason}"),
             )
         };
         for (batch, (changes, is_last)) in (0..).zip(diff.into_batches(BATCH_BYTES)) {
@@ -370,7 +370,7 @@ impl Replicator<'_> {
                 if status.error.take().is_some() || status.last_success_ns == 0 {
                     tracing::info!(
                         primary = self.primary,
-                        "copied the ACLs of the primary datacenter"
+                        "replicated the ACLs of the primary datacenter"
                     );
                 }
                 (status.last_success_ns, progress.current_at) = (unix_time_ns(), Instant::now());
@@ -378,7 +378,7 @@ impl Replicator<'_> {
         });
         if let Some((global, local)) = conflict {
             let text = format!(
-                "the global token {} was not copied, because the local token {} has the same accessor ID or secret; delete one of them",
+                "the global token {} was not replicated, because the local token {} has the same accessor ID or secret; delete one of them",
                 format_id(&global),
                 format_id(&local)
             );
@@ -395,7 +395,7 @@ impl Replicator<'_> {
                 tracing::warn!(
                     primary = self.primary,
                     error = error.message,
-                    "failed to copy the ACLs of the primary datacenter; existing tokens keep working"
+                    "failed to replicate the ACLs of the primary datacenter; existing tokens keep working"
                 );
             }
             if matches!(
@@ -420,7 +420,7 @@ impl Replicator<'_> {
     fn in_context(&self, error: &AclReplicationError) -> AclReplicationError {
         let reason: String = error.message.chars().take(ERROR_MAX_CHARS).collect();
         let text = format!(
-            "failed to copy from the primary datacenter {}: {reason}",
+            "failed to replicate from the primary datacenter {}: {reason}",
             self.primary
         );
         failure(error.cause(), text)

@@ -15,13 +15,13 @@ impl Apply<'_> {
     /// back if it fails.
     pub(super) fn acl_replicate(&mut self, command: &AclReplicate) -> Result<(), ApplyError> {
         if command.restored_index != self.state.restored_at {
-            return reject("a snapshot was restored while ACLs were being copied");
+            return reject("a snapshot was restored while ACLs were being replicated");
         }
         if command.batch == 0 {
             self.take_staged_batches();
         }
         if command.batch as usize != self.state.acl.staged.len() {
-            return reject("an earlier batch of the copied ACLs is missing");
+            return reject("an earlier batch of the replicated ACLs is missing");
         }
         let Some(source) = &command.source else {
             let row = Arc::new(AclStagedRow {
@@ -91,7 +91,7 @@ impl Apply<'_> {
         }
         let invalid = |kind, id| {
             reject(format!(
-                "the copied {kind} {} is invalid or not unique",
+                "the replicated {kind} {} is invalid or not unique",
                 format_id(id)
             ))
         };

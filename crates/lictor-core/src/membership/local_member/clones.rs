@@ -12,7 +12,7 @@ use crate::address;
 
 /// The advice for a server that has halted as a clone. The decision can be wrong, so it must not tell the operator to delete
 /// this server's data unchecked.
-pub const CLONE_REMEDY: &str = "one of the two data directories is a copy. Stop the copy, and replace it with a new \
+pub const CLONE_REMEDY: &str = "one of the two data directories is a clone. Stop the clone, and replace it with a new \
     server with an empty data directory. If this server is the original, keep its data directory and restart it afterwards";
 
 /// How long to retry the decision about a possible clone after it was deferred.
@@ -109,7 +109,7 @@ impl LocalMember {
             tracing::error!(
                 original = own,
                 duplicate = other,
-                "refused a duplicate of this server, which runs on a copy of its data directory; stop the duplicate"
+                "refused a duplicate of this server, which runs on a clone of its data directory; stop the duplicate"
             );
         }
     }
