@@ -13,10 +13,12 @@ x-server: &server
     - -bootstrap-expect=3
     - -data-dir=/var/lib/lictor
     - -client=0.0.0.0
-    - -encrypt=${LICTOR_KEY:?set LICTOR_KEY to the output of lictor keygen}
     - -retry-join=server-1
     - -retry-join=server-2
     - -retry-join=server-3
+  environment:
+    # As an argument, the key would be visible to every user of the host in the process list.
+    CONSUL_LOCAL_CONFIG: '{"encrypt": "${LICTOR_KEY:?set LICTOR_KEY to the output of lictor keygen}"}'
   restart: unless-stopped
   stop_grace_period: 1m
   read_only: true
