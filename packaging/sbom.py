@@ -39,7 +39,7 @@ def runtime_dependencies(metadata):
 
 
 def debian_component(name, version, architecture):
-    expression = DEBIAN_LICENSES.get(name.removesuffix("-arm64-cross"))
+    expression = DEBIAN_LICENSES.get(name)
     if not expression:
         sys.exit(f"failed to find the license of the Debian package {name}; add it to DEBIAN_LICENSES in packaging/sbom.py")
     url = f"pkg:deb/debian/{name}@{quote(version, safe=':')}?arch={architecture}"
