@@ -36,6 +36,8 @@
 #                    UPDATE_DOCS is empty; needs Go, Python, Node and Maven
 # make deployments   run common Consul deployments, or only those in PATTERNS, with Lictor and Consul 1.14, or only with
 #                    WITH=lictor or WITH=consul; needs root, and Go for Consul
+# make systemd       test the Debian package on hosts that boot systemd, in all scenarios or only those in SCENARIOS; needs root
+# make docker        the same for the container image under Docker, Compose and Testcontainers; needs root, and Go for the last
 # make hcl           compare the HCL parser with the Go library on generated input and on FILES; needs Go
 # make x509          compare the verification of certificates with Go's on generated chains; needs Go
 # make sockaddr      compare address templates with the Go library on generated input; needs Go and root
@@ -92,7 +94,7 @@ TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_c
 
 .PHONY: run check test build install lint doc deps ui proto dist consul upgrade-baseline nightly upgrade sim mutations soak \
     mixed-load rolling-upgrades single-faults robustness large-state fuzz coverage openapi differential differential-fixed clients \
-    differential-datacenters federation-sim deployments hcl x509 sockaddr bench performance-page macos-check
+    differential-datacenters federation-sim deployments hcl x509 sockaddr bench performance-page macos-check systemd docker
 .DEFAULT_GOAL := build
 
 deps:
@@ -236,6 +238,10 @@ deployments: $(if $(LICTOR_BIN),,$(if $(filter lictor,$(WITH)),build))
 	$(if $(filter consul,$(WITH)),tests/peers/install.sh consul $(CACHE)/peers)
 	tests/deployments/run $(if $(filter lictor,$(WITH)),--lictor $(SUITE_BIN)) \
 	    $(if $(filter consul,$(WITH)),--consul $(CACHE)/peers/consul) $(ARGS) $(PATTERNS)
+
+systemd docker:
+	@scripts/install-deps $@
+	tests/platforms/$@.py $(SCENARIOS)
 
 hcl:
 	mkdir -p $(TARGET_DIR)

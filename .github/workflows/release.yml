@@ -17,6 +17,9 @@ jobs:
       options: --privileged
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The upgrade of the Debian package starts from an older commit.
+          fetch-depth: 0
       - name: Trust the checkout
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Check that the tag names the version of the sources
@@ -26,6 +29,8 @@ jobs:
           grep -F "## $version" CHANGELOG.md
       - name: Build and test the packages
         run: make dist
+      - name: Run the packages under systemd and Docker
+        run: make systemd docker LICTOR_DIST=target/dist
       - uses: actions/upload-artifact@v4
         with:
           name: packages

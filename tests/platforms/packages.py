@@ -76,8 +76,10 @@ def baseline():
         run("git", "cat-file", "-e", commit, cwd=ROOT)
     except Failure:
         raise Skip(f"needs commit {commit[:8]}; run git fetch --unshallow") from None
-    binary = Path(os.environ.get("LICTOR_BASELINE") or cache / "lictor").resolve()
-    run(ROOT / "scripts/upgrade-baseline", binary, timeout=BUILD_TIMEOUT_SECS)
+    binary = Path(os.environ.get("LICTOR_BASELINE") or cache / "lictor").absolute()
+    # The script empties the directory of a missing binary, so it must not get a path outside the cache.
+    if binary == cache / "lictor":
+        run(ROOT / "scripts/upgrade-baseline", binary, timeout=BUILD_TIMEOUT_SECS)
     with tempfile.TemporaryDirectory() as sources:
         run("git", "archive", "--output", f"{sources}/sources.tar", commit, cwd=ROOT)
         run("tar", "-xf", "sources.tar", cwd=sources)
@@ -91,6 +93,6 @@ def package(sources, directory, binary):
     if os.uname().machine != "x86_64":
         raise Skip("needs an amd64 host")
     log(f"building packages in {directory}")
-    environment = {**os.environ, "ARCHITECTURES": "amd64", "LICTOR_BIN": str(binary)}
+    environment = {**os.environ, "ARCHITECTURES": "amd64", "IMAGE_SOURCES": "no", "LICTOR_BIN": str(binary)}
     run(sources / "scripts/dist", directory, env=environment, timeout=BUILD_TIMEOUT_SECS)
     return Packages(directory)

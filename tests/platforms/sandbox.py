@@ -164,6 +164,9 @@ def run_test(name, test, hierarchies, work, prepared):
     steps = Steps()
     try:
         mount_private_views(hierarchies)
+        # In a container, the work directory is on overlayfs, which cannot hold the layers of another overlay.
+        if run("stat", "--file-system", "--format=%T", work) == "overlayfs":
+            run("mount", "-t", "tmpfs", "tmpfs", work)
         run("ip", "link", "set", "lo", "up")
         test(steps, work, prepared)
     except Exception as error:
@@ -207,4 +210,4 @@ def mount_overlay(lower, layers, target):
     try:
         run("mount", "-t", "overlay", "-o", f"lowerdir={lower},upperdir={layers}/upper,workdir={layers}/work", "overlay", target)
     except Failure as failure:
-        raise Skip(f"needs overlayfs in {layers}; set TMPDIR to a directory on ext4 or XFS: {failure}") from None
+        raise Skip(f"needs overlayfs: {failure}") from None
