@@ -36,7 +36,7 @@ MOUNTS = [
 
 def base_root():
     """Returns a minimal Debian 12 with systemd, which is created in the cache on first use. It needs the host's network."""
-    require_programs("runc")
+    require_programs("runc", "dig")
     root = CACHE / "debian-12-systemd"
     if not root.exists():
         require_programs("debootstrap")

@@ -13,7 +13,7 @@ import ssl
 import threading
 import time
 
-from steps import Crash, Failure, expect, expect_in, log, wait_until
+from steps import Crash, Failure, expect, expect_in, log, run, wait_until
 
 REQUEST_TIMEOUT_SECS = 30
 WRITE_INTERVAL_SECS = 0.02
@@ -148,6 +148,80 @@ def install_baseline_client(state):
     wait_until_healthy(state)
 
 
+def install_bundle(state, host, bundle):
+    """Runs the three commands that set up a host. `bundle` is relative to the home directory on the client's host."""
+    host.upload(state.client.path("/root") / bundle, "bundle")
+    host.install(state.current)
+    host.sh("sudo lictor install bundle && rm -r bundle")
+    host.expect_running(state.current)
+
+
+def run_printed_acl_commands(state, output):
+    for command in re.findall(r"^ +lictor (acl \w+ create .*)", output, re.MULTILINE):
+        lictor(state, command)
+
+
+def install_bundles(state):
+    """`lictor install` sets up three servers and a client agent."""
+    state.servers = [state.network.add_host(f"server-{number}") for number in (1, 2, 3)]
+    state.client = state.network.add_host("client")
+    state.client.install(state.current)
+    addresses = ",".join(server.address for server in state.servers)
+    output = state.client.sh(f"lictor init -bind={addresses} -client={state.client.address}")
+    cluster = state.client.path("/root/cluster")
+    state.tls = ssl.create_default_context(cafile=cluster / "ca.pem")
+    state.token = re.search(r"CONSUL_HTTP_TOKEN=(\S+)", output)[1]
+    state.secrets = [state.token, (cluster / "dns-token").read_text().strip()]
+    for server in state.servers:
+        install_bundle(state, server, f"cluster/{server.name}")
+    install_bundle(state, state.client, "cluster/client-1")
+    wait_until_healthy(state)
+    run_printed_acl_commands(state, output)
+    for host in state.network.hosts:
+        host.sh("sudo lictor doctor /etc/lictor")
+
+
+def reinstall_bundles(state):
+    """A host keeps its data and its locks when its bundle is installed again."""
+    for host, bundle in ((state.servers[0], "cluster/server-1"), (state.client, "cluster/client-1")):
+        host.upload(state.client.path("/root") / bundle, "bundle")
+        expect_in("the command's output", "Keeping the data", host.sh("sudo lictor install bundle"))
+        wait_until_healthy(state)
+        wait_for_writes(state)
+        expect_lock_held(state)
+
+
+def expect_address(host, name, address):
+    wait_until(f"{host.name} resolves {name}",
+               lambda: expect_in("the addresses", address, run("dig", "+short", "-p", "8600", f"@{host.address}", name).split()))
+
+
+def check_dns(state):
+    """Every server serves DNS."""
+    for server in state.servers:
+        expect_address(server, "consul.service.consul", server.address)
+
+
+def add_datacenter(state):
+    """A second datacenter joins with the commands that `lictor init` prints, and grants a lock to the first one's client."""
+    west = state.network.add_host("west")
+    output = state.client.sh(f"lictor init -dc=west -bind={west.address} -out=west -federate-with=cluster")
+    install_bundle(state, west, "west/server-1")
+    run_printed_acl_commands(state, output)
+    wait_until("the first datacenter's token works in the second", lambda: request(state, west, "PUT", "kv/color", "blue"))
+    wait_until("the key is read from the first datacenter", lambda: lictor(state, "kv get -datacenter=west color") == "blue")
+    expect("the lock's command", lictor(state, f"lock -child-exit-code -datacenter=west {LOCK_PREFIX} echo ran"), "ran")
+    expect_address(west, "consul.service.dc1.consul", state.servers[0].address)
+
+
+def add_client(state):
+    """A further client agent joins with a bundle from `lictor init -add-to`."""
+    host = state.network.add_host("added")
+    output = state.client.sh(f"lictor init -add-to=cluster -client={host.address}")
+    install_bundle(state, host, re.search(r"scp -r (\S+)", output)[1])
+    wait_until("the agent accepts a write", lambda: host.sh("lictor kv put added yes", {"CONSUL_HTTP_TOKEN": state.token}))
+
+
 def start_load(state):
     """Every agent accepts writes, and `lictor lock` holds a lock through the client agent."""
     # The default of three retries covers an agent's restart only on an idle machine.
@@ -241,6 +315,7 @@ def check_journals(state):
 SCENARIOS = {
     "cluster-upgrade": [
         install_baseline_servers, install_baseline_client, start_load, upgrade_servers, upgrade_client, check_cluster_version,
-        check_lock, check_writes, reboot_all, check_journals,
+        check_lock, check_writes, reboot_all, add_datacenter, add_client, check_journals,
     ],
+    "bundles": [install_bundles, start_load, reinstall_bundles, check_lock, check_writes, reboot_all, check_dns, check_journals],
 }
