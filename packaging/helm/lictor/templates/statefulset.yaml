@@ -88,6 +88,11 @@ spec:
             - {name: wan, containerPort: 8302}
             - {name: dns-tcp, containerPort: 8600}
             - {name: dns-udp, containerPort: 8600, protocol: UDP}
+          # Kubernetes stops a pod and removes it from the Service at the same time. Without this delay, kube-proxy would still
+          # send new connections to a server that has closed its port. The `sleep` action would need Kubernetes 1.30.
+          lifecycle:
+            preStop:
+              exec: {command: [sleep, "5"]}
           # Allows ten minutes to load a large state. No probe needs an ACL token.
           startupProbe:
             httpGet: {path: /v1/status/leader, port: {{ $scheme }}, scheme: {{ upper $scheme }}}
