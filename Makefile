@@ -36,6 +36,8 @@
 #                    UPDATE_DOCS is empty; needs Go, Python, Node and Maven
 # make deployments   run common Consul deployments, or only those in PATTERNS, with Lictor and Consul 1.14, or only with
 #                    WITH=lictor or WITH=consul; needs root, and Go for Consul
+# make kubernetes    install, upgrade, scale, back up and restore the Helm chart on a Kubernetes cluster of one node; needs root,
+#                    Go and micromamba
 # make hcl           compare the HCL parser with the Go library on generated input and on FILES; needs Go
 # make x509          compare the verification of certificates with Go's on generated chains; needs Go
 # make sockaddr      compare address templates with the Go library on generated input; needs Go and root
@@ -236,6 +238,11 @@ deployments: $(if $(LICTOR_BIN),,$(if $(filter lictor,$(WITH)),build))
 	$(if $(filter consul,$(WITH)),tests/peers/install.sh consul $(CACHE)/peers)
 	tests/deployments/run $(if $(filter lictor,$(WITH)),--lictor $(SUITE_BIN)) \
 	    $(if $(filter consul,$(WITH)),--consul $(CACHE)/peers/consul) $(ARGS) $(PATTERNS)
+
+.PHONY: kubernetes
+kubernetes:
+	@scripts/install-deps kubernetes
+	tests/platforms/kubernetes_suite.py
 
 hcl:
 	mkdir -p $(TARGET_DIR)
