@@ -36,6 +36,8 @@
 #                    UPDATE_DOCS is empty; needs Go, Python, Node and Maven
 # make deployments   run common Consul deployments, or only those in PATTERNS, with Lictor and Consul 1.14, or only with
 #                    WITH=lictor or WITH=consul; needs root, and Go for Consul
+# make systemd       test the Debian package on hosts that boot systemd, in all scenarios or only those in SCENARIOS; needs root
+# make docker        the same for the container image under Docker, Compose and Testcontainers; needs root, and Go for the last
 # make kubernetes    install, upgrade, scale, back up and restore the Helm chart on a Kubernetes cluster of one node; needs root,
 #                    Go and micromamba
 # make hcl           compare the HCL parser with the Go library on generated input and on FILES; needs Go
@@ -94,7 +96,8 @@ TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_c
 
 .PHONY: run check test build install lint doc deps ui proto dist consul upgrade-baseline nightly upgrade sim mutations soak \
     mixed-load rolling-upgrades single-faults robustness large-state fuzz coverage openapi differential differential-fixed clients \
-    differential-datacenters federation-sim deployments hcl x509 sockaddr bench performance-page macos-check
+    differential-datacenters federation-sim deployments hcl x509 sockaddr bench performance-page macos-check systemd docker \
+    kubernetes
 .DEFAULT_GOAL := build
 
 deps:
@@ -239,10 +242,13 @@ deployments: $(if $(LICTOR_BIN),,$(if $(filter lictor,$(WITH)),build))
 	tests/deployments/run $(if $(filter lictor,$(WITH)),--lictor $(SUITE_BIN)) \
 	    $(if $(filter consul,$(WITH)),--consul $(CACHE)/peers/consul) $(ARGS) $(PATTERNS)
 
-.PHONY: kubernetes
+systemd docker:
+	@scripts/install-deps $@
+	tests/platforms/$@.py $(SCENARIOS)
+
 kubernetes:
-	@scripts/install-deps kubernetes
-	tests/platforms/kubernetes_suite.py
+	@scripts/install-deps $@
+	tests/platforms/$@.py
 
 hcl:
 	mkdir -p $(TARGET_DIR)

@@ -4,7 +4,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from packages import CACHE
+from packages import BUILD_TIMEOUT_SECS, CACHE
 from steps import ROOT, Skip, log, require_programs, run
 
 CONDA_PACKAGES = (
@@ -23,7 +23,7 @@ def provide():
     require_programs("runc", "iptables", "openssl", "/usr/bin/python3")
     if not (CACHE / "peers/etcd").exists():
         require_programs("go")
-        run(ROOT / "tests/peers/install.sh", "etcd", CACHE / "peers", timeout=3600)
+        run(ROOT / "tests/peers/install.sh", "etcd", CACHE / "peers", timeout=BUILD_TIMEOUT_SECS)
     stamp, contents = DIRECTORY / "packages", " ".join(CONDA_PACKAGES + DEBIAN_PACKAGES)
     if stamp.exists() and stamp.read_text() == contents:
         return
@@ -34,7 +34,7 @@ def provide():
     shutil.rmtree(DIRECTORY, ignore_errors=True)
     run("micromamba", "create", "--yes", "--prefix", CONDA_ROOT, "--override-channels", "--channel=conda-forge", *CONDA_PACKAGES)
     with tempfile.TemporaryDirectory() as downloads:
-        run("apt-get", "download", *DEBIAN_PACKAGES, cwd=downloads)
+        run(ROOT / "scripts/debian-packages", "amd64", "binary", downloads, *DEBIAN_PACKAGES)
         for package in Path(downloads).glob("*.deb"):
             run("dpkg-deb", "--extract", package, DEBIAN_ROOT)
     stamp.write_text(contents)
