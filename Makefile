@@ -39,6 +39,8 @@
 #                    WITH=lictor or WITH=consul; needs root, and Go for Consul
 # make systemd       test the Debian package on hosts that boot systemd, in all scenarios or only those in SCENARIOS; needs root
 # make docker        the same for the container image under Docker, Compose and Testcontainers; needs root, and Go for the last
+# make kubernetes    install, upgrade, scale, back up and restore the Helm chart on a Kubernetes cluster of one node; needs root,
+#                    Go and micromamba
 # make hcl           compare the HCL parser with the Go library on generated input and on FILES; needs Go
 # make x509          compare the verification of certificates with Go's on generated chains; needs Go
 # make sockaddr      compare address templates with the Go library on generated input; needs Go and root
@@ -95,7 +97,8 @@ TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_c
 
 .PHONY: run check test build install lint doc deps ui proto dist consul upgrade-baseline nightly upgrade sim mutations soak \
     mixed-load rolling-upgrades single-faults robustness large-state fuzz coverage openapi differential differential-fixed clients \
-    differential-datacenters federation-sim deployments hcl x509 sockaddr bench performance-page macos-check systemd docker
+    differential-datacenters federation-sim deployments hcl x509 sockaddr bench performance-page macos-check systemd docker \
+    kubernetes
 .DEFAULT_GOAL := build
 
 deps:
@@ -247,6 +250,10 @@ deployments: $(if $(LICTOR_BIN),,$(if $(filter lictor,$(WITH)),build))
 systemd docker:
 	@scripts/install-deps $@
 	tests/platforms/$@.py $(SCENARIOS)
+
+kubernetes:
+	@scripts/install-deps $@
+	tests/platforms/$@.py
 
 hcl:
 	mkdir -p $(TARGET_DIR)
