@@ -1,10 +1,10 @@
 // HTTP client: requests, user-facing error messages, blocking queries and polling.
 import { useEffect, useState } from "preact/hooks";
-import { DATACENTER, reportFailure } from "./datacenter";
+import { DATACENTER, DATACENTER_FLAG, reportFailure } from "./datacenter";
 import { hasLeader, leaderChange } from "./leader";
 import { currentToken, getSettings } from "./settings";
 
-/** A failed request, with a message for the user. `status` is 0 if no response was received. */
+/** A failed request. Its message gives the user the cause and the next step. `status` is 0 if no response was received. */
 export class ApiError extends Error {
   constructor(message: string, readonly status: number) {
     super(message);
@@ -91,6 +91,7 @@ async function send(path: string, options: Options): Promise<ApiResponse> {
   if (token) headers["X-Consul-Token"] = token;
   const timeout = options.timeoutMs ? AbortSignal.timeout(options.timeoutMs) : undefined;
   const dc = DATACENTER && !AGENT_PATHS.test(path) ? DATACENTER : undefined;
+  const isWrite = !(options.isRead ?? !options.method);
   let response: Response;
   let text: string;
   try {
@@ -105,10 +106,10 @@ async function send(path: string, options: Options): Promise<ApiResponse> {
     text = await response.text();
   } catch (error) {
     if (options.signal?.aborted) throw error;
-    throw new ApiError(timeout?.aborted ? "The server did not respond. Check that it is running and reachable." : describeNetworkError(), 0);
+    throw new ApiError(isWrite ? UNCONFIRMED_WRITE : describeNetworkError(timeout?.aborted), 0);
   }
   if (response.status === 403 && path !== TOKEN_SELF_PATH) dispatchEvent(new CustomEvent(FORBIDDEN_EVENT, { detail: text }));
-  if (response.status >= 500) reportFailure(text, !(options.isRead ?? !options.method), path.startsWith("/v1/acl/"));
+  if (response.status >= 500) reportFailure(text, isWrite, path.startsWith("/v1/acl/"));
   const isResult = response.status === options.resultStatus && response.headers.get("Content-Type")?.includes("json");
   if (!response.ok && response.status !== 404 && !isResult) throw new ApiError(describeStatus(response.status, text), response.status);
   const index = Number(response.headers.get("X-Consul-Index") ?? 0);
@@ -143,9 +144,13 @@ function withQuery(path: string, query: Options["query"] = {}): string {
   return path + (path.includes("?") ? "&" : "?") + pairs.map(([name, value]) => `${name}=${encodeURIComponent(value!)}`).join("&");
 }
 
-function describeNetworkError(): string {
+const UNCONFIRMED_WRITE = "The server did not confirm the change. When it responds again, check whether the change took effect.";
+
+function describeNetworkError(isTimeout?: boolean): string {
   const { server } = getSettings();
-  if (!server) return "Failed to connect to the server. Check that it is running and reachable.";
+  const nextStep = "Check that it is running and reachable, or open the UI of another server.";
+  if (isTimeout) return `The server did not respond. ${nextStep}`;
+  if (!server) return `Failed to connect to the server. ${nextStep}`;
   return `Failed to connect to ${server}. Check that it is running and was started with -cors='${location.origin}'.`;
 }
 
@@ -155,21 +160,40 @@ export function uncopiedPrimary(text: string): string | undefined {
 }
 
 function describeStatus(status: number, text: string): string {
-  const detail = text.trim().slice(0, 300);
-  if (/blocked by agent configuration/.test(detail)) return "The agent's http_config.block_endpoints setting blocks this request.";
+  const detail = text.trim().slice(0, 300).replace(/\.$/, "");
+  if (/blocked by agent configuration/.test(detail)) {
+    return "The agent's http_config.block_endpoints setting blocks this request. Change the setting, or use another agent.";
+  }
   if (status === 429 && !detail) return "Too many requests: the agent's limits.rpc_rate is exceeded. Try again later.";
   if (status === 403 && uncopiedPrimary(detail)) return detail;
   if (status === 401 || status === 403) {
-    return `The server rejected the request: ${detail || "permission denied"}. Set an ACL token with the required permission in the connection settings.`;
+    const permission = /lacks permission (.*?)(\. The anonymous token .*)?$/.exec(detail)?.[1];
+    if (permission) return `Permission denied: your token lacks ${permission}. ${USE_ANOTHER_TOKEN}`;
+    return `The server rejected the request: ${detail || "permission denied"}. ${USE_ANOTHER_TOKEN}`;
   }
   if (/no cluster leader/i.test(detail)) return "The request had no effect, because the cluster has no leader. Try again after one has been elected.";
-  if (status === 404) return detail || "The requested resource was not found (HTTP 404).";
-  if (status === 501) return "This server does not support the request (HTTP 501).";
-  return detail ? `Request failed: ${detail}` : `Request failed with HTTP status ${status}.`;
+  if (status === 404) return `${detail || "The requested resource was not found (HTTP 404)"}. Check the link, or choose from the list.`;
+  if (status === 501) return "This server does not support the request (HTTP 501). Upgrade it, or use another server.";
+  const failure = detail ? `Request failed: ${detail}.` : `Request failed with HTTP status ${status}.`;
+  if (status === 429) return `${failure} Try again later.`;
+  if (status < 500) return `${failure} Correct the input and try again.`;
+  return `${failure} If that does not explain the cause, run \`lictor doctor${DATACENTER_FLAG}\`.`;
 }
 
-export function errorMessage(error: unknown): string {
-  return error instanceof Error ? error.message : String(error);
+const USE_ANOTHER_TOKEN = "Use a token that has the required permission.";
+
+/** Returns whether another token could make the request succeed. */
+export function isDenial(error: Error): boolean {
+  return error.message.endsWith(USE_ANOTHER_TOKEN);
+}
+
+/** Returns the permission that a denied request needs, such as `'key:read' on "app/a"`, if the server named it. */
+export function missingPermission(error: Error): string | undefined {
+  return isDenial(error) ? /your token lacks (.*)\. Use a token/.exec(error.message)?.[1] : undefined;
+}
+
+export function isUnreachable(error: Error): boolean {
+  return error instanceof ApiError && error.status === 0;
 }
 
 /** The `wait` parameter of a blocking query. */
@@ -188,7 +212,7 @@ export async function watch(
   query: Options["query"],
   signal: AbortSignal,
   onResponse: (response: ApiResponse) => void,
-  onError: (message: string) => void,
+  onError: (error: Error) => void,
 ): Promise<void> {
   let index = 0;
   let text = "";
@@ -213,7 +237,7 @@ export async function watch(
     } catch (error) {
       if (signal.aborted) return;
       if (hidden.signal.aborted) continue;
-      onError(errorMessage(error));
+      onError(error as Error);
       index = 0;
       await sleep(Math.min(1000 * 2 ** failures++, 10_000), signal);
     } finally {
@@ -255,7 +279,7 @@ export type WatchResult<T> = {
   data?: T;
   index: number;
   isFiltered?: boolean;
-  error?: string;
+  error?: Error;
 };
 
 /**
@@ -272,19 +296,19 @@ export function useWatch<T>(path: string | null, query: string, parse: (response
       try {
         setResult({ data: parse(response), index: response.index, isFiltered: response.isFiltered, watchKey });
       } catch (error) {
-        setResult((old) => ({ ...(old.watchKey === watchKey ? old : { index: 0, watchKey }), error: errorMessage(error) }));
+        setResult((old) => ({ ...(old.watchKey === watchKey ? old : { index: 0, watchKey }), error: error as Error }));
       }
     };
-    const onError = (error: string) => setResult((old) => ({ ...(old.watchKey === watchKey ? old : { index: 0, watchKey }), error }));
+    const onError = (error: Error) => setResult((old) => ({ ...(old.watchKey === watchKey ? old : { index: 0, watchKey }), error }));
     void watch(path, Object.fromEntries(new URLSearchParams(query)), controller.signal, onResponse, onError);
     return () => controller.abort();
   }, [watchKey]);
   return result.watchKey === watchKey ? result : { index: 0 };
 }
 
-/** Calls `poll` periodically while the tab is visible, and returns the error message if the last call failed. */
-export function usePoll(poll: (signal: AbortSignal) => Promise<unknown>, intervalMs: number, deps: unknown[]): string | undefined {
-  const [error, setError] = useState<string>();
+/** Calls `poll` periodically while the tab is visible, and returns the error if the last call failed. */
+export function usePoll(poll: (signal: AbortSignal) => Promise<unknown>, intervalMs: number, deps: unknown[]): Error | undefined {
+  const [error, setError] = useState<Error>();
   useEffect(() => {
     const controller = new AbortController();
     const { signal } = controller;
@@ -295,7 +319,7 @@ export function usePoll(poll: (signal: AbortSignal) => Promise<unknown>, interva
           await poll(signal);
           if (!signal.aborted) setError(undefined);
         } catch (error) {
-          if (!signal.aborted) setError(errorMessage(error));
+          if (!signal.aborted) setError(error as Error);
         }
         await sleep(intervalMs, signal);
       }

@@ -3,12 +3,13 @@ import type { JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { AclContext, useAclStatus } from "./acl";
 import { type ApiError, parseJson, request, resetLatestIndex, uncopiedPrimary, useLatestIndex, usePoll } from "./api";
-import { fetchHealth, fetchLeader, type Health, STATUS_TIMEOUT_MS } from "./cluster-status";
+import { fetchHealth, fetchLeader, fetchPeers, type Health, STATUS_TIMEOUT_MS } from "./cluster-status";
 import { Dialog, Toast } from "./components/dialog";
-import { EmptyState, Notice } from "./components/primitives";
+import { EmptyState } from "./components/primitives";
 import { Icon, type IconName, Logo } from "./components/icons";
 import { parseConsulLink } from "./consul-links";
 import { DATACENTER, useOutage } from "./datacenter";
+import { useReportFailure } from "./failures";
 import { useHasLeader } from "./leader";
 import { navigate, useRoute, viewUrl } from "./router";
 import { currentToken, type Theme, updateSettings, useSettings } from "./settings";
@@ -17,6 +18,7 @@ import { AclView } from "./views/acls";
 import { ConnectionDialog, LoginBar, LogoutButton } from "./views/connection-settings";
 import { ClusterView } from "./views/cluster";
 import { DatacenterOutage, DatacenterSwitch, fetchDatacenters } from "./views/datacenters";
+import { FailureBanner } from "./views/failure-banner";
 import { KeysView } from "./views/keys";
 import { LocksView } from "./views/locks";
 import { ServicesView } from "./views/services";
@@ -41,6 +43,7 @@ export function App(): JSX.Element {
   useEffect(resetLatestIndex, [connectionKey]);
   const aclStatus = useAclStatus(connectionKey);
   const awaitedPrimary = aclStatus?.uncopiedPrimary;
+  const isLoginShown = !outage && !awaitedPrimary && aclStatus?.isEnabled === true && !aclStatus.token;
   /** The connection whose token may not read `/v1/agent/self`. The Cluster view needs that endpoint, so its link is hidden. */
   const [agentReadDeniedFor, setAgentReadDeniedFor] = useState<string>();
   const views = VIEWS.filter((item) => item.view !== "cluster" || agentReadDeniedFor !== connectionKey);
@@ -58,13 +61,14 @@ export function App(): JSX.Element {
           {views.map((item) => <a href={viewUrl(item.view)} aria-current={item.view === view ? "page" : undefined}>{item.name}</a>)}
         </nav>
         <DatacenterSwitch key={`datacenters ${settings.server}`} route={route} />
-        <ConnectionStatus key={`${connectionKey} ${awaitedPrimary}`} onConnect={() => setConnectionOpen(true)} onAgentReadDenied={() => setAgentReadDeniedFor(connectionKey)} />
+        <ConnectionStatus key={`${connectionKey} ${awaitedPrimary}`} isLoginShown={isLoginShown}
+          onConnect={() => setConnectionOpen(true)} onAgentReadDenied={() => setAgentReadDeniedFor(connectionKey)} />
         {Object.keys(settings.tokens).length > 0 && <LogoutButton />}
         <ThemeToggle theme={settings.theme} />
         <button type="button" class="quiet" aria-label="Keyboard shortcuts" title="Keyboard shortcuts (?)" onClick={() => setHelpOpen(true)}>?</button>
         {!awaitedPrimary && <ReplicationBanner />}
       </header>
-      {!outage && !awaitedPrimary && aclStatus?.isEnabled && !aclStatus.token && <LoginBar />}
+      {isLoginShown && <LoginBar />}
       <AclContext.Provider value={aclStatus}>
         <main id="main" key={connectionKey}>
           {outage ? <DatacenterOutage outage={outage} route={route} /> : awaitedPrimary ? <AwaitingFirstCopy primary={awaitedPrimary} /> : (
@@ -96,8 +100,8 @@ function UnknownPath({ path }: { path: string }): JSX.Element {
     if (names.includes(name)) navigate(viewUrl(link.view, link.query, name === names[0] ? "" : name), "replace");
     else setMissing(true);
   }, 2000, [isMissing]);
-  if (isMissing) return <NotFound />;
-  return error ? <Notice tone="bad">{error}</Notice> : <></>;
+  useReportFailure(error);
+  return isMissing ? <NotFound /> : <></>;
 }
 
 function NotFound(): JSX.Element {
@@ -111,13 +115,15 @@ function NotFound(): JSX.Element {
 type AgentSelf = { Config: { NodeName: string; Datacenter: string } };
 
 const STATUS_POLL_MS = 2000;
-const NO_LEADER = "No cluster leader. The data shown may be stale, and changes cannot be saved until a leader is elected.";
+
+type StatusProps = { isLoginShown: boolean; onConnect: () => void; onAgentReadDenied: () => void };
 
 /** Shows whether the server is reachable, has a leader and reports all servers as healthy, its name, and the highest index seen. */
-function ConnectionStatus({ onConnect, onAgentReadDenied }: { onConnect: () => void; onAgentReadDenied: () => void }): JSX.Element {
+function ConnectionStatus({ isLoginShown, onConnect, onAgentReadDenied }: StatusProps): JSX.Element {
   const [agent, setAgent] = useState<AgentSelf>();
   const hasLeader = useHasLeader();
   const [health, setHealth] = useState<Health | null>(null);
+  const [unreachable, setUnreachable] = useState<string[]>([]);
   const outage = useOutage();
   /** The agent's name is needed only once, and a denied request is not repeated. It says nothing about another datacenter. */
   const shouldFetch = useRef({ agent: !DATACENTER, health: true }).current;
@@ -125,6 +131,8 @@ function ConnectionStatus({ onConnect, onAgentReadDenied }: { onConnect: () => v
   const { server } = useSettings();
   // The leader has its own poll, because a request for the health hangs if the leader has just failed.
   const leaderError = usePoll(fetchLeader, STATUS_POLL_MS, []);
+  // A blocking query does not notice a server that hangs, so the views learn it from this report.
+  useReportFailure(leaderError);
   const healthError = usePoll(async (signal) => {
     if (shouldFetch.agent) {
       try {
@@ -141,10 +149,12 @@ function ConnectionStatus({ onConnect, onAgentReadDenied }: { onConnect: () => v
       shouldFetch.health = latest !== null;
       setHealth(latest);
     }
+    // Without `operator:read`, the banner names no servers.
+    const peers = hasLeader || !shouldFetch.health ? [] : await fetchPeers(signal).catch(() => []);
+    setUnreachable(peers.filter(({ Alive }) => Alive === false).map(({ Node }) => Node));
   }, STATUS_POLL_MS, [hasLeader, !outage]);
-  const unhealthy = health?.Servers.filter(({ Healthy }) => !Healthy).map(({ Name }) => Name) ?? [];
-  const failure = outage?.detail ?? leaderError ?? (hasLeader ? healthError : NO_LEADER);
-  const warning = unhealthy.length > 0 && `Unhealthy ${unhealthy.length === 1 ? "server" : "servers"}: ${unhealthy.join(", ")}.`;
+  const failure = outage || leaderError || !hasLeader || healthError;
+  const warning = health?.Servers.some(({ Healthy }) => !Healthy);
   const [tone, label] = failure ? (["bad", "error"] as const) : warning ? (["warn", "degraded"] as const) : (["good", "OK"] as const);
   return (
     <>
@@ -154,7 +164,10 @@ function ConnectionStatus({ onConnect, onAgentReadDenied }: { onConnect: () => v
         <span class="server-name">{agent ? `${agent.Config.NodeName} · ${agent.Config.Datacenter}` : server || location.host}</span>
         {index > 1 && <span class="index" title="Highest index seen in a response">index {index.toLocaleString("en")}</span>}
       </button>
-      {tone !== "good" && !outage && <Notice tone={tone}>{failure ?? warning}</Notice>}
+      {!outage && (
+        <FailureBanner connectionError={leaderError} hasLeader={hasLeader} unreachable={unreachable} health={health}
+          healthError={healthError} isLoginShown={isLoginShown} onChangeToken={onConnect} />
+      )}
     </>
   );
 }

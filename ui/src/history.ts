@@ -9,7 +9,7 @@ export type HistoryList = {
   /** Undefined while loading, and null if no retention rule covers the key or prefix. */
   items?: Entry[] | null;
   isFiltered: boolean;
-  error?: string;
+  error?: Error;
   /** Loads another page. Undefined if the list is complete. */
   showMore?: () => void;
 };
@@ -45,7 +45,7 @@ export function useHistoryList(name: string, kind: "history" | "deleted", pageSi
  */
 export async function readVersion(key: string, index: number, signal: AbortSignal): Promise<Entry> {
   const [version] = parseEntries(await request(keyPath(key), { query: { history: "", after: index + 1, limit: 1 }, signal }));
-  if (version?.modifyIndex !== index) throw new Error(`The version at index ${index} is no longer retained.`);
+  if (version?.modifyIndex !== index) throw new Error(`The version at index ${index} is no longer retained. Choose a later version.`);
   return version;
 }
 

@@ -22,7 +22,7 @@ export function isMatch(key: string, prefix: string, text: string): boolean {
  * Searches for `text`, and again after the prefix's `index` has changed. `matches` is undefined until the search is complete, and if
  * `text` is empty.
  */
-export function useKeySearch(prefix: string, text: string, index: number): { matches?: Matches; error?: string } {
+export function useKeySearch(prefix: string, text: string, index: number): { matches?: Matches; error?: Error } {
   const [result, setResult] = useState<{ prefix: string; text: string; index: number; matches: Matches }>();
   const current = result?.prefix === prefix && result.text === text ? result : undefined;
   const latest = useRef({ index, current });

@@ -24,7 +24,7 @@ export async function appearanceProblems(page, name) {
   const viewport = page.viewportSize();
   const problems = [];
   // The last mode leaves the page as it was.
-  for (const [mode, colorScheme, width] of [["narrow", "light", 390], ["dark", "dark", viewport.width], ["light", "light", viewport.width]]) {
+  for (const [mode, colorScheme, width] of [["narrow", "light", 360], ["dark", "dark", viewport.width], ["light", "light", viewport.width]]) {
     // A running animation would blend the colours of two modes.
     await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
     await page.setViewportSize({ ...viewport, width });

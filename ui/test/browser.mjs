@@ -10,6 +10,9 @@ const ARGS = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "
 /** The timeout is long because the tests may share the machine with a build. */
 export const TIMEOUT_MS = 120_000;
 
+/** The options of `freshPage` for a small phone. */
+export const PHONE = { viewport: { width: 360, height: 640 }, isMobile: true, hasTouch: true };
+
 /** The headless shell has the same engine as the full browser, but spends no time on a window for each context. */
 export function launch() {
   const executablePath = process.env.CHROMIUM ?? findOnPath("chromium-headless-shell");

@@ -89,7 +89,7 @@ test("every view that is opened without a leader shows stale data under a banner
     await open(path);
     await banner().waitFor();
     await waitForText(text);
-    assert.deepEqual(await main().getByRole("alert").allTextContents(), [], path);
+    assert.equal(await page.getByRole("alert").count(), 1, path);
   }
   await open("keys?in=app/");
   await page.getByRole("searchbox").fill("needle");
@@ -158,14 +158,14 @@ test("the Cluster view names the servers that are down, with a leader and withou
   await others[0].crash();
 
   await waitForText("2 of 3 servers are healthy.");
-  await waitForText("Down or unreachable: beta.");
+  await page.getByText("Unhealthy server: beta.").waitFor();
   await banner().waitFor({ state: "detached" });
   assert.deepEqual(await appearanceProblems(page, "cluster-one-down"), []);
 
   await loseQuorum();
 
-  await waitForText("No cluster leader. Writes are unavailable");
-  await waitForText("Down or unreachable: beta, gamma.");
+  await waitForText("1 of 3 servers can be reached.");
+  await banner().getByText("beta, gamma").waitFor();
   assert.deepEqual(await Promise.all(servers.map(({ name }) => status(name).textContent())), ["reachable", "unreachable", "unreachable"]);
   assert.deepEqual(await appearanceProblems(page, "cluster-leaderless"), []);
 

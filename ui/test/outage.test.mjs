@@ -55,7 +55,7 @@ test("the Cluster view and the indicator show which of three servers is down, an
 
   await third.crash();
 
-  await waitForText("No cluster leader. Writes are unavailable");
+  await waitForText("1 of 3 servers can be reached.");
   await waitForIndicator("bad");
   await waitUntilNothingIsGreen();
   assert.deepEqual(errors, []);

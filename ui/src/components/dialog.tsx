@@ -1,6 +1,7 @@
 // Modal dialogs and toast notifications.
 import type { ComponentChildren, JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
+import { ActionError } from "./primitives";
 
 type Props = { title: string; onClose: () => void; children: ComponentChildren };
 
@@ -57,7 +58,7 @@ export function ConfirmDialog({ title, children, action, confirmText, onConfirm,
             <input value={text} onInput={(event) => setText(event.currentTarget.value)} autocomplete="off" spellcheck={false} />
           </label>
         )}
-        {error && <p class="notice bad" role="alert">{error}</p>}
+        <ActionError message={error} />
         <div class="actions">
           <button type="button" onClick={onClose}>Cancel</button>
           <button class="danger" disabled={isBusy || (confirmText !== undefined && text !== confirmText)}>{action}</button>

@@ -1,6 +1,6 @@
 // Basic components and formatters that are shared by all views.
 import type { ComponentChildren, JSX } from "preact";
-import { useId, useState } from "preact/hooks";
+import { useEffect, useId, useRef, useState } from "preact/hooks";
 import { Icon } from "./icons";
 import { showToast } from "./dialog";
 
@@ -39,6 +39,19 @@ export function CopyButton({ text, label }: { text: string; label: string }): JS
 
 export function Notice({ tone = "plain", children }: { tone?: Tone; children: ComponentChildren }): JSX.Element {
   return <div class={`notice ${tone}`} role={tone === "bad" ? "alert" : undefined}>{children}</div>;
+}
+
+/** The outcome of a failed action, beside its button. It is no banner, because the page's banner may already show the cause. */
+export function ActionError({ message }: { message?: string }): JSX.Element | null {
+  const element = useRef<HTMLParagraphElement>(null);
+  // After Ctrl+S in a long form, the message would be below the visible part.
+  useEffect(() => void element.current?.scrollIntoView({ block: "nearest" }), [message]);
+  return message ? <p ref={element} class="action-error" role="alert"><Icon name="warning" /> <ErrorText message={message} /></p> : null;
+}
+
+/** Shows an error message, which puts commands in backticks. */
+export function ErrorText({ message }: { message: string }): JSX.Element {
+  return <>{message.split("`").map((part, i) => (i % 2 ? <code>{part}</code> : part))}</>;
 }
 
 export function EmptyState({ title, children }: { title: string; children?: ComponentChildren }): JSX.Element {

@@ -2,11 +2,12 @@
 import type { JSX } from "preact";
 import { useContext, useEffect, useState } from "preact/hooks";
 import { AclContext } from "../acl";
-import { errorMessage, parseJson, request } from "../api";
+import { parseJson, request } from "../api";
 import { type AclObject, formatLinks, type LinkField, parseLinks } from "../acl-objects";
-import { Chip, CopyButton, Detail, Field, Notice, useAction } from "../components/primitives";
+import { ActionError, Chip, CopyButton, Detail, Field, Notice, useAction } from "../components/primitives";
 import { ConfirmDialog, showToast } from "../components/dialog";
 import { SidePane } from "../components/side-pane";
+import { useReportFailure } from "../failures";
 import { navigate, viewUrl } from "../router";
 import { type AclKind, objectId, objectName } from "./acls";
 
@@ -34,13 +35,14 @@ const asText = (object: AclObject, field: keyof AclObject) => (isLinkField(field
 /** Shows the ACL object with this `id`, or a form for a new one if `id` is undefined. */
 export function AclObjectPane({ kind, id, canWrite }: { kind: AclKind; id?: string; canWrite: boolean }): JSX.Element {
   const [object, setObject] = useState<AclObject | undefined>(id ? undefined : { Description: "" });
-  const [error, setError] = useState<string>();
+  const [error, setError] = useState<Error>();
+  useReportFailure(error);
   const [isConfirmingDelete, setConfirmingDelete] = useState(false);
   const isCurrentToken = useContext(AclContext)?.token?.AccessorID === id;
   const path = `/v1/acl/${kind}${id ? `/${id}` : ""}`;
   const back = viewUrl("access", { kind });
   useEffect(() => {
-    if (id) request(path).then((response) => setObject(parseJson<AclObject>(response))).catch((error) => setError(errorMessage(error)));
+    if (id) request(path).then((response) => setObject(parseJson<AclObject>(response))).catch(setError);
   }, []);
   const remove = async () => {
     await request(path, { method: "DELETE" });
@@ -57,7 +59,6 @@ export function AclObjectPane({ kind, id, canWrite }: { kind: AclKind; id?: stri
   const action = id && object && canWrite && <button type="button" class="danger" onClick={() => setConfirmingDelete(true)}>Delete</button>;
   return (
     <SidePane title={title} label={`${kind[0]!.toUpperCase()}${kind.slice(1)}`} back={back} actions={action}>
-      {error && <Notice tone="bad">{error}</Notice>}
       {object && id && kind === "token" && <TokenDetails object={object} />}
       {object && <ObjectForm key={object.ModifyIndex} kind={kind} object={object} isNew={!id} canWrite={canWrite} onSave={save} />}
       {isConfirmingDelete && (
@@ -92,7 +93,7 @@ function ObjectForm({ kind, object, isNew, canWrite, onSave }: FormProps): JSX.E
         }} />
       ))}
       {object.TemplatedPolicies && <p>Templated policies: {object.TemplatedPolicies.map((policy) => <Chip>{policy.TemplateName} {policy.TemplateVariables?.name}</Chip>)}</p>}
-      {error && <Notice tone="bad">{error}</Notice>}
+      <ActionError message={error} />
       {canWrite && <div class="actions"><button class="primary" disabled={isBusy || Object.keys(texts).length === 0}>Save</button></div>}
     </form>
   );

@@ -4,7 +4,8 @@ import { useContext, useState } from "preact/hooks";
 import { fetchReplication, type Replication, ReplicationContext } from "../acl-replication";
 import { ApiError, usePoll } from "../api";
 import { formatDuration } from "../components/countdown";
-import { Chip, Detail, EmptyState, formatTime, Notice } from "../components/primitives";
+import { Chip, Detail, EmptyState, ErrorText, formatTime, Notice } from "../components/primitives";
+import { DATACENTER_FLAG } from "../datacenter";
 import { useHasLeader } from "../leader";
 
 const POLL_MS = 2000;
@@ -45,6 +46,7 @@ export function ReplicationBanner(): JSX.Element | null {
         ? <p><b>ACL replication from {primary} is incomplete</b> {lag}. At least one global token is missing here. Other changes are still copied.</p>
         : <p><b>ACL replication from {primary} has stopped</b> {lag}. ACL changes in {primary} do not take effect here, so tokens that are revoked there keep working.</p>}
       {cause && <p>Last error: <ErrorText message={message} /></p>}
+      {cause !== "conflict" && <NextStep primary={primary} />}
     </Notice>
   );
 }
@@ -74,6 +76,7 @@ export function AwaitingFirstCopy({ primary }: { primary: string }): JSX.Element
       <div role="alert">
         <EmptyState title={`This datacenter has not copied the ACLs of ${primary} yet`}>
           <p>Until it has a copy from its primary datacenter, it denies all requests, even those with a valid token. This page continues when the copy arrives.</p>
+          <NextStep primary={primary} />
         </EmptyState>
       </div>
       <ReplicationDetails />
@@ -81,9 +84,13 @@ export function AwaitingFirstCopy({ primary }: { primary: string }): JSX.Element
   );
 }
 
-/** Shows an error of the server, which puts commands in backticks. */
-function ErrorText({ message }: { message: string }): JSX.Element {
-  return <>{message.split("`").map((part, i) => (i % 2 ? <code>{part}</code> : part))}</>;
+function NextStep({ primary }: { primary: string }): JSX.Element {
+  return (
+    <p>
+      Check that {primary} is reachable and that the replication token is valid,
+      with <code>lictor acl replication status{DATACENTER_FLAG}</code>.
+    </p>
+  );
 }
 
 function isFailing({ ErrorCause, LagMs }: Replication): boolean {

@@ -4,10 +4,11 @@ import { useContext, useMemo, useState } from "preact/hooks";
 import { AclContext, usePermissions } from "../acl";
 import { type ApiResponse, parseJson, useWatch } from "../api";
 import { type AclObject, formatLinks, type LinkField } from "../acl-objects";
-import { Chip, EmptyState, formatCount, Notice, shortId } from "../components/primitives";
+import { Chip, EmptyState, formatCount, shortId } from "../components/primitives";
 import { EmptyList } from "../components/empty-list";
 import { Icon } from "../components/icons";
 import { VirtualTable } from "../components/virtual-table";
+import { useReportFailure } from "../failures";
 import { viewUrl } from "../router";
 import { AclObjectPane } from "./acl-object";
 import { Permissions } from "./permissions";
@@ -79,6 +80,7 @@ type ListProps = { kind: AclKind; name: string; path: string; filter: string; se
 
 function ObjectList({ kind, name, path, filter, selected }: ListProps): JSX.Element {
   const { data, isFiltered, error } = useWatch(path, "", parseObjects);
+  useReportFailure(error);
   const rows = useMemo(() => {
     const needle = filter.toLowerCase();
     const searchText = (row: AclObject) => `${objectName(row)} ${row.Description} ${objectId(row)} ${linkNames(row).join(" ")}`;
@@ -86,7 +88,6 @@ function ObjectList({ kind, name, path, filter, selected }: ListProps): JSX.Elem
   }, [data, filter]);
   return (
     <>
-      {error && <Notice tone="bad">{error}</Notice>}
       {data && (rows.length > 0
         ? <VirtualTable label={name} columns={kind === "policy" ? POLICY_COLUMNS : COLUMNS} items={rows} idOf={objectId} selected={selected}
             row={(row) => (

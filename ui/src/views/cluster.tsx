@@ -6,6 +6,7 @@ import { fetchHealth, fetchLeader, fetchPeers, type Health, type Peer, type Serv
 import { Chip, EmptyState, formatTime, Notice, type Tone } from "../components/primitives";
 import { Chart } from "../components/chart";
 import { DATACENTER } from "../datacenter";
+import { useReportFailure } from "../failures";
 import { useHasLeader } from "../leader";
 import { ReplicationDetails } from "./acl-replication";
 
@@ -49,11 +50,12 @@ export function ClusterView(): JSX.Element {
     samples.current = [...samples.current.slice(1 - SAMPLES_MAX), { time: performance.now(), health, peers, versions, agent, gauges, leader, isHealthDenied }];
     rerender((count) => count + 1);
   }, POLL_MS, [hasLeader]);
+  useReportFailure(error);
   const sample = samples.current.at(-1);
   return (
     <div class="page" tabIndex={0}>
       {/* After an error, the last sample would show servers as healthy that may be down. */}
-      {error ? <Notice tone="bad">{error}</Notice>
+      {error ? <EmptyState title="The cluster status is unavailable" />
         : sample ? <Overview sample={sample} samples={samples.current} /> : <EmptyState title="Loading cluster status…" />}
     </div>
   );
@@ -61,8 +63,6 @@ export function ClusterView(): JSX.Element {
 
 function Overview({ sample, samples }: { sample: Sample; samples: Sample[] }): JSX.Element {
   const { agent, health, peers, versions, gauges, leader } = sample;
-  const down = health?.Servers.filter(({ SerfStatus }) => SerfStatus !== "alive").map(({ Name }) => Name)
-    ?? peers?.filter(({ Alive }) => Alive === false).map(({ Node }) => Node) ?? [];
   const outdated = versions?.Servers.filter(({ Level }) => Level < highestClusterVersion(versions)) ?? [];
   const leaderServer = health?.Servers.find((server) => server.Leader);
   const raft = agent?.Stats.raft;
@@ -73,9 +73,8 @@ function Overview({ sample, samples }: { sample: Sample; samples: Sample[] }): J
         {agent ? <p class="muted">Reported by <b>{agent.Config.NodeName}</b> in datacenter <b>{agent.Config.Datacenter}</b></p>
           : <p class="muted">Datacenter <b>{DATACENTER}</b>. For its term, indexes, counts and memory usage, open the UI of one of its servers.</p>}
       </header>
-      {down.length > 0 && <Notice tone="bad">Down or unreachable: <b>{down.join(", ")}</b>.</Notice>}
       {sample.isHealthDenied && <Notice>Server health requires a token with <code>operator:read</code>.</Notice>}
-      {!leader && !peers && <Notice>Failed to list the servers. That requires <code>operator:read</code>, and a server that responds.</Notice>}
+      {!leader && !peers && <p class="muted">The list of servers requires a token with <code>operator:read</code>.</p>}
       <dl class="stats">
         <Stat name="Leader" value={leaderServer?.Name ?? (leader || "none")} tone={leader ? undefined : "bad"} />
         {raft && (
@@ -108,8 +107,11 @@ function highestClusterVersion(versions: Versions): number {
 }
 
 /** Summarizes the cluster's health for the page heading. */
-function headline({ health, leader }: Sample): string {
-  if (!leader) return "No cluster leader. Writes are unavailable until a leader is elected.";
+function headline({ health, peers, leader }: Sample): string {
+  if (peers?.every(({ Alive }) => Alive !== undefined)) {
+    return `${peers.filter(({ Alive }) => Alive).length} of ${peers.length} servers can be reached.`;
+  }
+  if (!leader) return "Server health is unavailable without a leader.";
   if (!health) return "The cluster has a leader, but server health is unavailable.";
   const healthy = health.Servers.filter((server) => server.Healthy).length;
   const total = health.Servers.length;

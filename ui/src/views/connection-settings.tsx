@@ -2,12 +2,15 @@
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
 import { isTokenUnknown } from "../acl";
-import { uncopiedPrimary } from "../api";
-import { Field, formatCount, Notice } from "../components/primitives";
+import { missingPermission, uncopiedPrimary } from "../api";
+import { ActionError, Field, formatCount } from "../components/primitives";
 import { ConfirmDialog, Dialog, showToast } from "../components/dialog";
 import { DATACENTER } from "../datacenter";
+import { useFailures } from "../failures";
 import { connect, currentToken, getSettings, updateSettings } from "../settings";
 import { drafts } from "./unsaved-edits";
+
+const UNKNOWN_TOKEN = "ACL token not found. It may have expired or been deleted. Enter another token.";
 
 /** Parses a server address into an origin. Returns an empty string for the UI's own origin, and null if the address is invalid. */
 function parseOrigin(text: string): string | null {
@@ -43,7 +46,7 @@ export function ConnectionDialog({ onClose }: { onClose: () => void }): JSX.Elem
       const query = new URLSearchParams({ ...(hasLeader ? {} : { stale: "" }), ...(DATACENTER ? { dc: DATACENTER } : {}) });
       const tokenResponse = secret ? await fetch(`${target}/v1/acl/token/self?${query}`, { headers, cache: "no-store" }) : response;
       // A secondary datacenter cannot check a token before its first copy of the ACLs.
-      if (tokenResponse.status === 403 && !uncopiedPrimary(await tokenResponse.text())) return setError("ACL token not found. It may have expired or been deleted.");
+      if (tokenResponse.status === 403 && !uncopiedPrimary(await tokenResponse.text())) return setError(UNKNOWN_TOKEN);
       if (!response.ok) return setError(`Request failed with HTTP status ${response.status}. Check that the address belongs to a Lictor server.`);
     } catch {
       return setError(`Failed to connect to ${target || "the server"}. Check that it is running and was started with -cors='${location.origin}'.`);
@@ -65,7 +68,7 @@ export function ConnectionDialog({ onClose }: { onClose: () => void }): JSX.Elem
           input={(ids) => (
             <input {...ids} type="password" value={secret} autocomplete="off" onInput={(event) => setSecret(event.currentTarget.value.trim())} />
           )} />
-        {error && <Notice tone="bad">{error}</Notice>}
+        <ActionError message={error} />
         <div class="actions">
           <button type="button" onClick={onClose}>Cancel</button>
           <button class="primary" disabled={isBusy}>Connect</button>
@@ -95,12 +98,14 @@ export function LogoutButton(): JSX.Element {
   );
 }
 
-/** The login bar, shown while ACLs are enabled and the UI has no valid token. */
+/** The login bar, shown while ACLs are enabled and the UI has no valid token. It is also the banner for denied requests. */
 export function LoginBar(): JSX.Element {
   const [secret, setSecret] = useState("");
   const isUnknown = currentToken() !== "";
   const [isBusy, setBusy] = useState(false);
   const [isRejected, setRejected] = useState(false);
+  const permission = useFailures().map(missingPermission).find(Boolean);
+  const problem = isRejected ? "ACL token not found. Check that you entered its SecretID correctly." : isUnknown && UNKNOWN_TOKEN;
   const submit = async (event: Event) => {
     event.preventDefault();
     const { server } = getSettings();
@@ -112,10 +117,16 @@ export function LoginBar(): JSX.Element {
   };
   return (
     <form class="login" onSubmit={submit}>
-      <label for="token">{isUnknown ? "ACL token not found. It may have expired or been deleted." : `ACLs are enabled. Log in with a token${DATACENTER && ` that is valid in datacenter ${DATACENTER}`}.`}</label>
+      <label for="token">
+        {problem ? <span role="alert">{problem}</span> : (
+          <>
+            ACLs are enabled. Log in with a token{DATACENTER && ` that is valid in datacenter ${DATACENTER}`}.
+            {permission && ` This page needs ${permission}.`}
+          </>
+        )}
+      </label>
       <input id="token" type="password" placeholder="ACL token" value={secret} autocomplete="off" onInput={(event) => setSecret(event.currentTarget.value.trim())} />
       <button class="primary" disabled={isBusy || (!secret && !isUnknown)}>{secret || !isUnknown ? "Log in" : "Continue without a token"}</button>
-      {isRejected && <Notice tone="bad">ACL token not found. Check that you entered its SecretID correctly.</Notice>}
     </form>
   );
 }

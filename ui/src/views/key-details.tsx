@@ -11,6 +11,7 @@ import { CopyButton, Detail, EmptyState, Notice } from "../components/primitives
 import { Icon } from "../components/icons";
 import { SidePane } from "../components/side-pane";
 import { defaultFormat, type Format, FormatSelector, Value } from "../components/value-viewer";
+import { useReportFailure } from "../failures";
 import { navigate, viewUrl } from "../router";
 import { destroySession, formatLockDelay, type Session, sessionName } from "../sessions";
 import { drafts } from "./unsaved-edits";
@@ -19,21 +20,21 @@ import { KeyHistory } from "./key-history";
 import { IRREVERSIBLE, removeIfUnchanged } from "./keys";
 import { LastHolder } from "./session-endings";
 
-type EntryState = { entry?: Entry | null; error?: string; refresh: () => Promise<Entry | null> };
+type EntryState = { entry?: Entry | null; error?: Error; refresh: () => Promise<Entry | null> };
 
 /** Watches one key. `entry` is undefined while loading, and null if the key does not exist. */
 function useEntry(name: string): EntryState {
   const isWatched = kv.isPathSafe(name);
   const watched = useWatch(isWatched ? kv.keyPath(name) : null, "explain=", kv.parseEntry);
   const [refreshed, setRefreshed] = useState<{ entry: Entry | null; since: number; replaces: WatchResult<unknown> }>();
-  const [error, setError] = useState<string>();
+  const [error, setError] = useState<Error>();
   const refresh = async () => {
     const entry = await kv.readEntry(name);
     setRefreshed({ entry, since: entry?.modifyIndex ?? watched.index, replaces: watched });
     return entry;
   };
   useEffect(() => {
-    if (!isWatched) refresh().catch((error: Error) => setError(error.message));
+    if (!isWatched) refresh().catch(setError);
   }, []);
   // An explicit refresh can be newer than the watch's last response: after a write, or if only the TTL has changed.
   const isAhead = refreshed !== undefined && (watched.data === undefined || refreshed.replaces === watched || refreshed.since > watched.index);
@@ -44,6 +45,7 @@ type PaneProps = { name: string; prefix: string; query: Record<string, string>; 
 
 export function EntryPane({ name, prefix, query, sessions }: PaneProps): JSX.Element {
   const { entry, error, refresh } = useEntry(name);
+  useReportFailure(error);
   const [isEditing, setEditing] = useState(() => drafts.has(name));
   const [confirming, setConfirming] = useState<"delete" | "release" | "invalidate">();
   const node = sessions?.find((session) => session.ID === entry?.session)?.Node;
@@ -82,7 +84,6 @@ export function EntryPane({ name, prefix, query, sessions }: PaneProps): JSX.Ele
   };
   return (
     <SidePane title={name} label="Key details" back={back} actions={actions}>
-      {error && <Notice tone="bad">{error}</Notice>}
       {isEditing && entry !== undefined && (
         <Editor name={name} live={entry} refresh={refresh} onDone={() => setEditing(false)} />
       )}

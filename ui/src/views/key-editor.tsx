@@ -6,7 +6,7 @@ import { formatSize, toText, valueKind } from "../value-encoding";
 import { formatJson } from "../json-format";
 import type { Entry } from "../kv";
 import { write } from "../kv";
-import { Field, Notice, useAction } from "../components/primitives";
+import { ActionError, Field, Notice, useAction } from "../components/primitives";
 import { ConfirmDialog, showToast } from "../components/dialog";
 import { ValueDiff } from "../components/value-diff";
 import { defaultFormat, draftError, type Format, FormatSelector, toDraftText } from "../components/value-viewer";
@@ -96,7 +96,7 @@ export function Editor({ name, onName, live, refresh, onDone }: Props): JSX.Elem
         )} />
         {ttl && <p><b>TTL {ttl}.</b> Saving keeps this TTL and starts it again.</p>}
         {validationError && (changed || !onName) && <Notice tone="warn">{validationError}</Notice>}
-        {error && <Notice tone="bad">{error}</Notice>}
+        <ActionError message={error} />
         <div class="actions">
           <button type="button" onClick={() => close(false)}>{changed ? "Discard" : "Cancel"}</button>
           <button class="primary" disabled={isBusy || validationError !== null || hasConflict || (!changed && !onName && draft.base !== null)} title="Ctrl+S">Save</button>

@@ -2,7 +2,6 @@
 import type { JSX } from "preact";
 import { useContext, useEffect, useState } from "preact/hooks";
 import { AclContext } from "../acl";
-import { errorMessage } from "../api";
 import { DATACENTER_FLAG } from "../datacenter";
 import { ConfirmDialog, showToast } from "../components/dialog";
 import { EmptyList } from "../components/empty-list";
@@ -10,6 +9,7 @@ import { Icon } from "../components/icons";
 import { Chip, EmptyState, Notice } from "../components/primitives";
 import { ValueDiff } from "../components/value-diff";
 import { VirtualTable } from "../components/virtual-table";
+import { useReportFailure } from "../failures";
 import { readVersion, useHistoryList, useRulePrefixes } from "../history";
 import { isMatch } from "../key-search";
 import { type Entry, isPathSafe, parentPrefix, write } from "../kv";
@@ -55,10 +55,9 @@ function Versions({ name, live, canWrite, refresh }: HistoryProps): JSX.Element 
   const other = otherIndex === NO_VERSION ? undefined : (find(otherIndex) ?? (selected && items![items!.indexOf(selected) + 1]));
   const [version, versionError] = useVersion(name, selected?.modifyIndex);
   const [otherVersion, otherError] = useVersion(name, other?.modifyIndex);
-  const failure = error ?? versionError ?? otherError;
-  const notice = failure && <Notice tone="bad">{failure}</Notice>;
+  useReportFailure(error ?? versionError ?? otherError);
   if (items === null) return <NoRule subject="key" prefix={parentPrefix(name)} />;
-  if (!items || !selected) return <>{notice}{items && <EmptyState title="No versions of this key are retained" />}</>;
+  if (!items || !selected) return <>{items && <EmptyState title="No versions of this key are retained" />}</>;
 
   const select = (index?: number) => (setSelectedIndex(index), setOtherIndex(undefined));
   const isOtherNewer = other !== undefined && other.modifyIndex > selected.modifyIndex;
@@ -74,7 +73,6 @@ function Versions({ name, live, canWrite, refresh }: HistoryProps): JSX.Element 
   };
   return (
     <>
-      {notice}
       <div class="history" role="group" aria-label="Versions">
         {items.map((item) => (
           <button type="button" key={item.modifyIndex} aria-pressed={item === selected} onClick={() => select(item.modifyIndex)}>
@@ -120,14 +118,14 @@ function Versions({ name, live, canWrite, refresh }: HistoryProps): JSX.Element 
   );
 }
 
-/** Loads one version with its value. Returns the version or an error message, and neither while loading. */
-function useVersion(name: string, index?: number): [Entry?, string?] {
-  const [loaded, setLoaded] = useState<{ index: number; result: [Entry?, string?] }>();
+/** Loads one version with its value. Returns the version or an error, and neither while loading. */
+function useVersion(name: string, index?: number): [Entry?, Error?] {
+  const [loaded, setLoaded] = useState<{ index: number; result: [Entry?, Error?] }>();
   useEffect(() => {
     if (index === undefined) return;
     const controller = new AbortController();
-    const report = (...result: [Entry?, string?]) => controller.signal.aborted || setLoaded({ index, result });
-    readVersion(name, index, controller.signal).then(report, (error) => report(undefined, errorMessage(error)));
+    const report = (...result: [Entry?, Error?]) => controller.signal.aborted || setLoaded({ index, result });
+    readVersion(name, index, controller.signal).then(report, (error) => report(undefined, error));
     return () => controller.abort();
   }, [index]);
   return loaded && loaded.index === index ? loaded.result : [];
@@ -151,6 +149,7 @@ type DeletedProps = { prefix: string; filter: string; selected?: string; /** The
 /** Lists the deleted keys under `prefix`, at any depth. */
 export function DeletedKeys({ prefix, filter, selected, index }: DeletedProps): JSX.Element {
   const { items, isFiltered, error, showMore } = useHistoryList(prefix, "deleted", DELETED_KEYS_PER_PAGE, index);
+  useReportFailure(error);
   if (items === null) return <RulesUnder prefix={prefix} />;
   const shown = items?.filter(({ key }) => isMatch(key, prefix, filter));
   const row = ({ key, modifyIndex }: Entry) => (
@@ -164,7 +163,6 @@ export function DeletedKeys({ prefix, filter, selected, index }: DeletedProps): 
   );
   return (
     <>
-      {error && <Notice tone="bad">{error}</Notice>}
       {shown && (shown.length
         ? <VirtualTable label="Deleted keys" columns={COLUMNS} items={shown} idOf={({ key }) => key} selected={selected} row={row} />
         : <EmptyList title={filter ? "No deleted keys match the search" : "No deleted keys are retained under this prefix"} isFiltered={isFiltered} />)}

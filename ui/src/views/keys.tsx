@@ -9,9 +9,10 @@ import * as kv from "../kv";
 import type { Entry } from "../kv";
 import { ConfirmDialog, showToast } from "../components/dialog";
 import { EmptyList } from "../components/empty-list";
-import { Chip, formatCount, Notice } from "../components/primitives";
+import { Chip, ErrorText, formatCount, Notice } from "../components/primitives";
 import { Icon } from "../components/icons";
 import { VirtualTable } from "../components/virtual-table";
+import { useReportFailure } from "../failures";
 import { isMatch, useKeySearch } from "../key-search";
 import { navigate, viewUrl } from "../router";
 import { type Session, sessionName, useSessions } from "../sessions";
@@ -39,7 +40,7 @@ export function KeysView({ query }: { query: Record<string, string> }): JSX.Elem
 
   const search = useKeySearch(prefix, showsDeleted ? "" : filter, listed.index);
   const isSearching = filter !== "" && !search.matches && !search.error;
-  const error = listed.error ?? search.error;
+  useReportFailure(listed.error ?? search.error);
   // The matches at this level come first, and do not wait for the search.
   const names = useMemo(() => {
     const found = (listed.data ?? []).filter((name) => isMatch(name, prefix, filter));
@@ -90,7 +91,6 @@ export function KeysView({ query }: { query: Record<string, string> }): JSX.Elem
           {/* A token without write permission on the root may still have it on some prefix. */}
           {(canWrite || (!prefix && currentToken())) && <a class="button primary" href={viewUrl("keys", { in: prefix, new: "1" })} data-hotkey="n"><Icon name="plus" />New key</a>}
         </div>
-        {error && <Notice tone="bad">{error}</Notice>}
         {showsDeleted && <DeletedKeys key={prefix} prefix={prefix} filter={filter} selected={selected} index={listed.index} />}
         {!showsDeleted && listed.data && (names.length
           ? <VirtualTable label={`Keys under ${prefix || "the root"}`} columns={COLUMNS} items={names} idOf={(name) => name} selected={selected}
@@ -245,7 +245,7 @@ function DeleteDialog({ name, prefix, onClose }: { name: string; prefix: string;
       await removeIfUnchanged(name, entry ?? null);
     }
   };
-  if (error) return <ConfirmDialog title="Failed to read the data to be deleted" action="Try to delete anyway" onConfirm={remove} onClose={onClose}><Notice tone="bad">{error}</Notice></ConfirmDialog>;
+  if (error) return <ConfirmDialog title="Failed to read the data to be deleted" action="Try to delete anyway" onConfirm={remove} onClose={onClose}><p><ErrorText message={error} /></p></ConfirmDialog>;
   if (isTree) {
     return (
       <ConfirmDialog title="Delete this prefix?" action="Delete all" confirmText={name} onConfirm={remove} onClose={onClose}>

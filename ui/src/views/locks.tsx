@@ -4,13 +4,14 @@ import { useMemo, useRef, useState } from "preact/hooks";
 import { usePermissions } from "../acl";
 import type { WatchResult } from "../api";
 import { DATACENTER, DATACENTER_FLAG } from "../datacenter";
-import { Chip, CopyButton, Detail, EmptyState, formatCount, Notice, shortId } from "../components/primitives";
+import { Chip, CopyButton, Detail, EmptyState, formatCount, shortId } from "../components/primitives";
 import { ConfirmDialog, showToast } from "../components/dialog";
 import { EmptyList } from "../components/empty-list";
 import { Icon } from "../components/icons";
 import { Countdown, formatDuration, useSecondTick } from "../components/countdown";
 import { SidePane } from "../components/side-pane";
 import { VirtualTable } from "../components/virtual-table";
+import { useReportFailure } from "../failures";
 import { viewUrl } from "../router";
 import {
   destroySession, displayName, type FairLockEntry, findDelayCause, formatLockDelay, type Lock, lockCommandSessions, type Session, type SessionEnding,
@@ -83,7 +84,7 @@ export function LocksView({ query }: { query: Record<string, string> }): JSX.Ele
   );
   const causeOf = (lock?: Lock) => lock && findDelayCause(lock, endings.data ?? []);
   const heldLocks = (id: string) => locks.data?.filter((lock) => lock.Session === id);
-  const error = sessions.error ?? locks.error ?? fairLockEntries.error ?? endings.error;
+  useReportFailure(sessions.error ?? locks.error ?? fairLockEntries.error ?? endings.error);
   const isLoaded = sessions.data !== undefined && locks.data !== undefined && fairLockEntries.data !== undefined;
   const selected = query.session ?? query.lock ?? query.key;
   const lock = locks.data?.find(({ Key }) => Key === query.key);
@@ -116,7 +117,6 @@ export function LocksView({ query }: { query: Record<string, string> }): JSX.Ele
               value={filter} autocomplete="off" spellcheck={false} onInput={(event) => setFilter(event.currentTarget.value)} />
           </form>
         </div>
-        {error && <Notice tone="bad">{error}</Notice>}
         {isLoaded && kind === "held" && (held.length > 0
           ? <VirtualTable label="Locks" columns={LOCK_COLUMNS} items={held} idOf={({ Key }) => Key} selected={query.key} onView={(locks) => setVisibleRows({ locks })}
               row={(lock) => <LockRow lock={lock} commands={commandsWaitingFor(lock)} session={byId.get(lock.Session)} cause={causeOf(lock)} deadlines={deadlines} />} />

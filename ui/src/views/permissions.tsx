@@ -3,10 +3,11 @@ import type { JSX } from "preact";
 import { useContext, useEffect, useState } from "preact/hooks";
 import { AclContext } from "../acl";
 import { ReplicationContext } from "../acl-replication";
-import { errorMessage, parseJson, request } from "../api";
+import { parseJson, request } from "../api";
 import { DATACENTER_FLAG } from "../datacenter";
 import type { Link } from "../acl-objects";
-import { Chip, Field, Notice, useAction } from "../components/primitives";
+import { ActionError, Chip, Field, useAction } from "../components/primitives";
+import { useReportFailure } from "../failures";
 import { viewUrl } from "../router";
 
 /** A rule and its source. `Rule` is absent if the default policy applies. */
@@ -27,11 +28,12 @@ export function Permissions({ accessor, canReadPolicies }: { accessor?: string; 
   const token = useContext(AclContext)?.token;
   const isSecondary = useContext(ReplicationContext) !== undefined;
   const [tokenRules, setTokenRules] = useState<TokenRules>();
-  const [error, setError] = useState<string>();
+  const [error, setError] = useState<Error>();
+  useReportFailure(error);
   useEffect(() => {
     request("/v1/acl/explain", { query: { accessor } })
       .then((response) => setTokenRules(parseJson<TokenRules>(response)))
-      .catch((error) => setError(errorMessage(error)));
+      .catch(setError);
   }, []);
   const subject = accessor ? "this token" : token ? "your token" : "anonymous requests";
   return (
@@ -42,7 +44,6 @@ export function Permissions({ accessor, canReadPolicies }: { accessor?: string; 
         {!accessor && !token && !isSecondary && <p class="muted">If the ACL system has not been bootstrapped, run <code>lictor acl bootstrap{DATACENTER_FLAG}</code> to create the first token.</p>}
       </header>
       <PermissionCheck accessor={accessor} canReadPolicies={canReadPolicies} />
-      {error && <Notice tone="bad">{error}</Notice>}
       {tokenRules && (
         <ul class="rules" aria-label="Rules">
           {tokenRules.Rules.slice(0, RULES_MAX).map((rule) => <li><code>{rule.Rule}</code> <Source rule={rule} isLink={canReadPolicies} /></li>)}
@@ -94,7 +95,7 @@ function PermissionCheck({ accessor, canReadPolicies }: { accessor?: string; can
         )}
         <button class="primary" disabled={isBusy}>Check</button>
       </form>
-      {error && <Notice tone="bad">{error}</Notice>}
+      <ActionError message={error} />
       {decision && (
         <p class="decision" role="status">
           <Chip tone={decision.Allow ? "good" : "bad"}>{decision.Allow ? "allowed" : "denied"}</Chip>

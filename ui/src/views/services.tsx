@@ -3,9 +3,10 @@ import type { JSX } from "preact";
 import { useMemo, useRef, useState } from "preact/hooks";
 import { type ApiResponse, parseJson, request, usePoll, useWatch } from "../api";
 import { EmptyList } from "../components/empty-list";
-import { Chip, formatCount, Notice, type Tone } from "../components/primitives";
+import { Chip, formatCount, type Tone } from "../components/primitives";
 import { SidePane } from "../components/side-pane";
 import { VirtualTable } from "../components/virtual-table";
+import { useReportFailure } from "../failures";
 import { viewUrl } from "../router";
 
 type Check = {
@@ -46,6 +47,7 @@ export function ServicesView({ query }: { query: Record<string, string> }): JSX.
   }, [services.data, nodes.data, filter, kind]);
   const health = useServiceChecks(useMemo(() => ({}), [services.data, nodes.data, checks.data]));
   const error = services.error ?? nodes.error ?? checks.error ?? health.error;
+  useReportFailure(error);
   // After an error, checks that were passing may be failing, so their last status is not shown.
   const checksOf = (name: string) =>
     error ? undefined : kind === "node" ? checks.data?.filter((check) => check.Node === name) : health.checksOf(name);
@@ -65,7 +67,6 @@ export function ServicesView({ query }: { query: Record<string, string> }): JSX.
               autocomplete="off" spellcheck={false} onInput={(event) => setFilter(event.currentTarget.value)} />
           </form>
         </div>
-        {error && <Notice tone="bad">{error}</Notice>}
         {list.data && (rows.length > 0
           ? <VirtualTable label={kind === "node" ? "Nodes" : "Services"} columns={COLUMNS} items={rows} idOf={({ name }) => name} selected={selected}
               onView={health.onView} row={(row) => <ServiceRow row={row} checks={checksOf(row.name)} />} />
@@ -130,9 +131,9 @@ function ServiceRow({ row, checks }: { row: Row; checks?: Check[] }): JSX.Elemen
 
 function ServicePane({ name }: { name: string }): JSX.Element {
   const { data, isFiltered, error } = useWatch(`/v1/health/service/${encodeURIComponent(name)}`, "", parseInstances);
+  useReportFailure(error);
   return (
     <SidePane title={name} label="Service" back={viewUrl("services")}>
-      {error && <Notice tone="bad">{error}</Notice>}
       {data?.length === 0 && <EmptyList title="No instances" isFiltered={isFiltered} />}
       {!error && data?.map(({ Node, Service, Checks }) => (
         <section class="instance">
