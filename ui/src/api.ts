@@ -196,6 +196,11 @@ export function isUnreachable(error: Error): boolean {
   return error instanceof ApiError && error.status === 0;
 }
 
+/** Returns whether the server responded that it cannot serve the request at present. */
+export function isServerFailure(error: Error): boolean {
+  return error instanceof ApiError && (error.status >= 500 || error.status === 429);
+}
+
 /** The `wait` parameter of a blocking query. */
 const BLOCKING_WAIT = "55s";
 /** The delay between blocking queries, which coalesces bursts of changes. */
@@ -327,4 +332,16 @@ export function usePoll(poll: (signal: AbortSignal) => Promise<unknown>, interva
     return () => controller.abort();
   }, deps);
   return error;
+}
+
+/** Calls `load` until it succeeds, and returns its last error. A request that the server has refused is not repeated. */
+export function useLoad(load: (signal: AbortSignal) => Promise<unknown>, deps: unknown[]): Error | undefined {
+  let attempt: Promise<unknown> | undefined;
+  return usePoll((signal) => {
+    attempt ??= load(signal).catch((error: Error) => {
+      if (isUnreachable(error) || isServerFailure(error)) attempt = undefined;
+      throw error;
+    });
+    return attempt;
+  }, POLL_MS, deps);
 }

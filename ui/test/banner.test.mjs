@@ -114,6 +114,18 @@ test("an error of the server has one banner, which goes away with the view", asy
   await banners().waitFor({ state: "detached" });
 });
 
+test("a view that is read only once recovers with the server", async () => {
+  await start();
+  await page.route("**/v1/acl/policy/*", (route) => route.abort());
+  await show(POLICY);
+  await assertOneBanner(/Failed to connect/);
+
+  await page.unroute("**/v1/acl/policy/*");
+
+  await page.getByLabel("Rules").waitFor();
+  await banners().waitFor({ state: "detached" });
+});
+
 test("a missing, an insufficient and a deleted token each have one banner", async () => {
   const server = await start("");
   const { AccessorID, SecretID } = JSON.parse(await server.request("PUT", "/v1/acl/token", "{}"));

@@ -1,8 +1,8 @@
 // The side pane for viewing, creating, editing and deleting a policy, role or token.
 import type { JSX } from "preact";
-import { useContext, useEffect, useState } from "preact/hooks";
+import { useContext, useState } from "preact/hooks";
 import { AclContext } from "../acl";
-import { parseJson, request } from "../api";
+import { parseJson, request, useLoad } from "../api";
 import { type AclObject, formatLinks, type LinkField, parseLinks } from "../acl-objects";
 import { ActionError, Chip, CopyButton, Detail, Field, Notice, useAction } from "../components/primitives";
 import { ConfirmDialog, showToast } from "../components/dialog";
@@ -35,15 +35,11 @@ const asText = (object: AclObject, field: keyof AclObject) => (isLinkField(field
 /** Shows the ACL object with this `id`, or a form for a new one if `id` is undefined. */
 export function AclObjectPane({ kind, id, canWrite }: { kind: AclKind; id?: string; canWrite: boolean }): JSX.Element {
   const [object, setObject] = useState<AclObject | undefined>(id ? undefined : { Description: "" });
-  const [error, setError] = useState<Error>();
-  useReportFailure(error);
   const [isConfirmingDelete, setConfirmingDelete] = useState(false);
   const isCurrentToken = useContext(AclContext)?.token?.AccessorID === id;
   const path = `/v1/acl/${kind}${id ? `/${id}` : ""}`;
   const back = viewUrl("access", { kind });
-  useEffect(() => {
-    if (id) request(path).then((response) => setObject(parseJson<AclObject>(response))).catch(setError);
-  }, []);
+  useReportFailure(useLoad(async (signal) => id && setObject(parseJson<AclObject>(await request(path, { signal }))), []));
   const remove = async () => {
     await request(path, { method: "DELETE" });
     showToast(`Deleted the ${kind}.`);

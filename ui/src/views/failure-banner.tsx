@@ -1,6 +1,6 @@
 // The banner below the navigation. It names the cause of a failure and the next step, and omits the failures that follow from it.
 import type { JSX } from "preact";
-import { ApiError, isDenial, isUnreachable } from "../api";
+import { isDenial, isServerFailure, isUnreachable } from "../api";
 import type { Health } from "../cluster-status";
 import { ErrorText, Notice } from "../components/primitives";
 import { DATACENTER_FLAG } from "../datacenter";
@@ -37,10 +37,6 @@ export function FailureBanner(props: Props): JSX.Element {
       {requestError && <ErrorBanner error={requestError} onChangeToken={isDenial(requestError) ? onChangeToken : undefined} />}
     </>
   );
-}
-
-function isServerFailure(error: Error): boolean {
-  return error instanceof ApiError && (error.status >= 500 || error.status === 429);
 }
 
 function ErrorBanner({ error, onChangeToken }: { error: Error; onChangeToken?: () => void }): JSX.Element {

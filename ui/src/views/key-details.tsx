@@ -2,7 +2,7 @@
 import type { JSX } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import { usePermissions } from "../acl";
-import { useWatch, type WatchResult } from "../api";
+import { useLoad, useWatch, type WatchResult } from "../api";
 import { formatSize, toHex, toText } from "../value-encoding";
 import * as kv from "../kv";
 import type { Entry } from "../kv";
@@ -27,15 +27,12 @@ function useEntry(name: string): EntryState {
   const isWatched = kv.isPathSafe(name);
   const watched = useWatch(isWatched ? kv.keyPath(name) : null, "explain=", kv.parseEntry);
   const [refreshed, setRefreshed] = useState<{ entry: Entry | null; since: number; replaces: WatchResult<unknown> }>();
-  const [error, setError] = useState<Error>();
   const refresh = async () => {
     const entry = await kv.readEntry(name);
     setRefreshed({ entry, since: entry?.modifyIndex ?? watched.index, replaces: watched });
     return entry;
   };
-  useEffect(() => {
-    if (!isWatched) refresh().catch(setError);
-  }, []);
+  const error = useLoad(async () => isWatched || refresh(), []);
   // An explicit refresh can be newer than the watch's last response: after a write, or if only the TTL has changed.
   const isAhead = refreshed !== undefined && (watched.data === undefined || refreshed.replaces === watched || refreshed.since > watched.index);
   return { entry: isAhead ? refreshed.entry : watched.data, error: watched.error ?? error, refresh };

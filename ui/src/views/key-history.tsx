@@ -1,7 +1,8 @@
 // The history of keys: a key's versions with their differences and a Restore button, and the deleted keys of a prefix.
 import type { JSX } from "preact";
-import { useContext, useEffect, useState } from "preact/hooks";
+import { useContext, useState } from "preact/hooks";
 import { AclContext } from "../acl";
+import { useLoad } from "../api";
 import { DATACENTER_FLAG } from "../datacenter";
 import { ConfirmDialog, showToast } from "../components/dialog";
 import { EmptyList } from "../components/empty-list";
@@ -118,17 +119,11 @@ function Versions({ name, live, canWrite, refresh }: HistoryProps): JSX.Element 
   );
 }
 
-/** Loads one version with its value. Returns the version or an error, and neither while loading. */
+/** Loads one version with its value. Returns the version or an error. */
 function useVersion(name: string, index?: number): [Entry?, Error?] {
-  const [loaded, setLoaded] = useState<{ index: number; result: [Entry?, Error?] }>();
-  useEffect(() => {
-    if (index === undefined) return;
-    const controller = new AbortController();
-    const report = (...result: [Entry?, Error?]) => controller.signal.aborted || setLoaded({ index, result });
-    readVersion(name, index, controller.signal).then(report, (error) => report(undefined, error));
-    return () => controller.abort();
-  }, [index]);
-  return loaded && loaded.index === index ? loaded.result : [];
+  const [loaded, setLoaded] = useState<Entry>();
+  const error = useLoad(async (signal) => index !== undefined && setLoaded(await readVersion(name, index, signal)), [index]);
+  return loaded && loaded.modifyIndex === index ? [loaded] : [undefined, error];
 }
 
 /** Links to the rules under a prefix that no rule covers. A prefix whose keys were all deleted is in no other list. */

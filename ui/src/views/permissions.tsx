@@ -1,9 +1,9 @@
 // A token's effective permissions: the list of its rules, and a form that checks a single operation.
 import type { JSX } from "preact";
-import { useContext, useEffect, useState } from "preact/hooks";
+import { useContext, useState } from "preact/hooks";
 import { AclContext } from "../acl";
 import { ReplicationContext } from "../acl-replication";
-import { parseJson, request } from "../api";
+import { parseJson, request, useLoad } from "../api";
 import { DATACENTER_FLAG } from "../datacenter";
 import type { Link } from "../acl-objects";
 import { ActionError, Chip, Field, useAction } from "../components/primitives";
@@ -28,13 +28,9 @@ export function Permissions({ accessor, canReadPolicies }: { accessor?: string; 
   const token = useContext(AclContext)?.token;
   const isSecondary = useContext(ReplicationContext) !== undefined;
   const [tokenRules, setTokenRules] = useState<TokenRules>();
-  const [error, setError] = useState<Error>();
-  useReportFailure(error);
-  useEffect(() => {
-    request("/v1/acl/explain", { query: { accessor } })
-      .then((response) => setTokenRules(parseJson<TokenRules>(response)))
-      .catch(setError);
-  }, []);
+  useReportFailure(useLoad(async (signal) => {
+    setTokenRules(parseJson<TokenRules>(await request("/v1/acl/explain", { query: { accessor }, signal })));
+  }, []));
   const subject = accessor ? "this token" : token ? "your token" : "anonymous requests";
   return (
     <div class="page" tabIndex={0}>
