@@ -50,6 +50,11 @@ export function useSessionEndings(isEnabled: boolean): WatchResult<SessionEnding
   return useWatch(isEnabled ? "/v1/session/ended" : null, "", parseExtension<SessionEnding>);
 }
 
+/** Returns whether the session ended without a lock, so that no holder was affected. The server uses the same rule for its log. */
+export function isRoutine({ Locks, LocksOmitted, Reason }: SessionEnding): boolean {
+  return Locks.length === 0 && !LocksOmitted && Reason !== "key-deleted";
+}
+
 /** Returns the ending that started the lock-delay of `lock`. Several sessions can end at one index, for example with their node. */
 export function findDelayCause(lock: Lock, endings: SessionEnding[]): SessionEnding | undefined {
   if (lock.Session) return undefined;

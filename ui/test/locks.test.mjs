@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { after, afterEach, before, beforeEach, test } from "node:test";
 import { appearanceProblems } from "./accessibility.mjs";
-import { freshPage, launch } from "./browser.mjs";
+import { freshPage, launch, PHONE, waitUntil } from "./browser.mjs";
 import { Server } from "./server.mjs";
 
 let browser, server, page, errors;
@@ -164,3 +164,62 @@ test("a key's page says how its last holder ended, even after the key was delete
   await open({ key: "handed-over" });
   await deleted.waitFor();
 });
+
+/** Returns whether the text of an element extends beyond its cell. */
+const isCut = (locator) => locator.evaluate((element) => element.closest("[role=cell]").scrollWidth > element.closest("[role=cell]").clientWidth);
+
+for (const [device, options, name] of [
+  ["desktop", {}, "patroni-orders-db-eu-central-1a-replica-02.production.internal"],
+  ["phone", PHONE, "orders-db-eu-central-1a-replica-02"],
+]) {
+  test(`no list cuts the holder's name while other columns have space: ${device}`, async () => {
+    ({ page, errors } = await freshPage(browser, options));
+    const id = await server.session({ Name: name, TTL: "600s" });
+    await server.put(`${device}/a`, "", `?acquire=${id}`);
+    await server.request("POST", `/mod/v2/lock/${device}?ttl=600&value=${name}`);
+    const holder = () => page.getByRole("table").getByText(name).first();
+
+    for (const kind of ["held", "fair", "sessions", "ended"]) {
+      if (kind === "ended") await server.request("PUT", `/v1/session/destroy/${id}`);
+      await open({ kind });
+      await page.getByRole("searchbox").fill(name);
+      await waitUntil(async () => (await page.getByRole("row").count()) === 2);
+      assert.equal(await isCut(holder()), false, kind);
+      assert.equal(await page.getByRole("table").evaluate((table) => table.scrollWidth > table.clientWidth), false, kind);
+    }
+  });
+}
+
+test("the list of keys does not cut the holder's name beside an empty value", async () => {
+  const Name = "patroni-orders-db-eu-central-1a-replica-02.production.internal";
+  await server.put("wide/a", "", `?acquire=${await server.session({ Name })}`);
+
+  await page.goto(`${server.base}/ui/keys?in=wide/`);
+
+  assert.equal(await isCut(page.getByRole("table").getByText(Name)), false);
+});
+
+for (const [device, options] of [["desktop", {}], ["phone", PHONE]]) {
+  test(`ended sessions show their locks, and those without any can be hidden: ${device}`, async () => {
+    ({ page, errors } = await freshPage(browser, options));
+    for (const count of [0, 1, 3, 17]) {
+      const id = await server.session({ Name: `${device} held ${count}.` });
+      for (let i = 0; i < count; i++) await server.put(`held/${count}/${i}`, "", `?acquire=${id}`);
+      await server.request("PUT", `/v1/session/destroy/${id}`);
+    }
+    const held = (count) => row(`${device} held ${count}.`);
+    await open({ kind: "ended" });
+    for (const [count, text] of [[0, "none"], [1, "held/1/0"], [3, "3 locks"], [17, "16+ locks"]]) await held(count).getByText(text).waitFor();
+
+    await page.getByRole("checkbox", { name: "Hide routine endings" }).click();
+
+    await held(0).waitFor({ state: "detached" });
+    await link(`${device} held 3.`).click();
+    await link("held/3/2", pane()).waitFor();
+    await page.reload();
+    await link(device === "phone" ? "Back to list" : "Close").click();
+    await held(1).waitFor();
+    assert.equal(await held(0).count(), 0);
+    assert.deepEqual(await appearanceProblems(page, `routine-hidden-${device}`), []);
+  });
+}

@@ -153,7 +153,7 @@ function KeyRow({ name, prefix, entry, sessions }: KeyRowProps): JSX.Element {
         {entry && kind && preview(entry.value, kind)}
       </span>
       <span role="cell" class="col-session">
-        {entry?.session && <Chip tone="warn" title={`Locked by session ${entry.session}`}><Icon name="lock" />{sessionName(entry.session, sessions)}</Chip>}
+        {entry?.session && <span title={`Locked by session ${entry.session}`}><Icon name="lock" />{sessionName(entry.session, sessions)}</span>}
       </span>
       <span role="cell" class="col-flags">{entry && entry.flags !== "0" ? entry.flags : ""}</span>
       <span role="cell" class="col-modifyindex">{entry?.modifyIndex}</span>

@@ -12,10 +12,10 @@ import { Countdown, formatDuration, useSecondTick } from "../components/countdow
 import { SidePane } from "../components/side-pane";
 import { VirtualTable } from "../components/virtual-table";
 import { useReportFailure } from "../failures";
-import { viewUrl } from "../router";
+import { navigate, viewUrl } from "../router";
 import {
-  destroySession, displayName, type FairLockEntry, findDelayCause, formatLockDelay, type Lock, lockCommandSessions, type Session, type SessionEnding,
-  useFairLocks, useLocks, useSessionEndings, useSessions,
+  destroySession, displayName, type FairLockEntry, findDelayCause, formatLockDelay, isRoutine, type Lock, lockCommandSessions,
+  type Session, type SessionEnding, useFairLocks, useLocks, useSessionEndings, useSessions,
 } from "../sessions";
 import { type Deadlines, type Targets, useDeadlines } from "../expiry-times";
 import { EndingDetails, EndingRow, LastHolder } from "./session-endings";
@@ -30,7 +30,9 @@ const SESSION_COLUMNS = [
   column("Session", "holder"), column("Node", "node"), column("TTL", "ttl"), column("Expires in", "remaining"), column("Lock-delay", "delay"),
   column("Behavior", "behavior"), column("Locks", "count"),
 ];
-const ENDING_COLUMNS = [column("Session", "holder"), column("Node", "node"), column("Reason", "reason"), column("Ended", "time")];
+const ENDING_COLUMNS = [
+  column("Session", "holder"), column("Node", "node"), column("Reason", "reason"), column("Locks", "locks"), column("Ended", "time"),
+];
 
 /** Removes the "Expires in" column if the server does not report remaining times. */
 const availableColumns = (columns: typeof LOCK_COLUMNS, deadlines?: Deadlines | null) => (deadlines === null ? columns.filter(({ name }) => name !== "Expires in") : columns);
@@ -58,6 +60,7 @@ export function LocksView({ query }: { query: Record<string, string> }): JSX.Ele
   const [filter, setFilter] = useState("");
   const needle = filter.toLowerCase();
   const kind = query.kind ?? "held";
+  const routine = query.routine === "hide" ? "hide" : undefined;
   const byId = useMemo(() => new Map((sessions.data ?? []).map((session) => [session.ID, session])), [sessions.data]);
   const commands = useMemo(() => lockCommandSessions(sessions.data ?? []), [sessions.data]);
   const commandsWaitingFor = (lock?: Lock) => (lock && commands.get(lock.Key)?.filter((id) => id !== lock.Session && !lock.Waiting?.includes(id))) ?? [];
@@ -79,8 +82,10 @@ export function LocksView({ query }: { query: Record<string, string> }): JSX.Ele
     [sessions.data, needle],
   );
   const matchingEndings = useMemo(
-    () => (endings.data ?? []).filter(({ Name, ID, Node, Reason, Locks }) => `${Name} ${ID} ${Node} ${Reason} ${Locks.join(" ")}`.toLowerCase().includes(needle)),
-    [endings.data, needle],
+    () => (endings.data ?? [])
+      .filter((ending) => !(routine && isRoutine(ending)))
+      .filter(({ Name, ID, Node, Reason, Locks }) => `${Name} ${ID} ${Node} ${Reason} ${Locks.join(" ")}`.toLowerCase().includes(needle)),
+    [endings.data, needle, routine],
   );
   const causeOf = (lock?: Lock) => lock && findDelayCause(lock, endings.data ?? []);
   const heldLocks = (id: string) => locks.data?.filter((lock) => lock.Session === id);
@@ -112,31 +117,32 @@ export function LocksView({ query }: { query: Record<string, string> }): JSX.Ele
               <a href={viewUrl("locks", { kind: item })} aria-current={kind === item ? "page" : undefined}>{name} {isLoaded && number !== undefined && <span class="number">{number}</span>}</a>
             ))}
           </nav>
+          {kind === "ended" && endings.data && <RoutineOption query={query} count={endings.data.filter(isRoutine).length} />}
           <form class="filter" role="search" onSubmit={(event) => event.preventDefault()}>
             <input type="search" data-hotkey="/" aria-label="Filter by key, session or node" placeholder="Filter by key, session or node"
               value={filter} autocomplete="off" spellcheck={false} onInput={(event) => setFilter(event.currentTarget.value)} />
           </form>
         </div>
         {isLoaded && kind === "held" && (held.length > 0
-          ? <VirtualTable label="Locks" columns={LOCK_COLUMNS} items={held} idOf={({ Key }) => Key} selected={query.key} onView={(locks) => setVisibleRows({ locks })}
+          ? <VirtualTable canStack label="Locks" columns={LOCK_COLUMNS} items={held} idOf={({ Key }) => Key} selected={query.key} onView={(locks) => setVisibleRows({ locks })}
               row={(lock) => <LockRow lock={lock} commands={commandsWaitingFor(lock)} session={byId.get(lock.Session)} cause={causeOf(lock)} deadlines={deadlines} />} />
           : <NoLocks locks={locks} hasSessions={byId.size > 0} filter={filter} />)}
         {isLoaded && kind === "fair" && (fairLocks.length > 0
-          ? <VirtualTable label="Fair locks" columns={availableColumns(FAIR_LOCK_COLUMNS, deadlines)} items={fairLocks} idOf={({ name }) => name} selected={query.lock} onView={(fairLocks) => setVisibleRows({ fairLocks })}
+          ? <VirtualTable canStack label="Fair locks" columns={availableColumns(FAIR_LOCK_COLUMNS, deadlines)} items={fairLocks} idOf={({ name }) => name} selected={query.lock} onView={(fairLocks) => setVisibleRows({ fairLocks })}
               row={(fairLock) => <FairLockRow fairLock={fairLock} deadlines={deadlines} />} />
           : <NoFairLocks entries={fairLockEntries} filter={filter} />)}
         {isLoaded && kind === "sessions" && (matchingSessions.length > 0
-          ? <VirtualTable label="Sessions" columns={availableColumns(SESSION_COLUMNS, deadlines)} items={matchingSessions} idOf={({ ID }) => ID} selected={query.session} onView={(sessions) => setVisibleRows({ sessions })}
+          ? <VirtualTable canStack label="Sessions" columns={availableColumns(SESSION_COLUMNS, deadlines)} items={matchingSessions} idOf={({ ID }) => ID} selected={query.session} onView={(sessions) => setVisibleRows({ sessions })}
               row={(item) => <SessionRow session={item} heldLocks={heldLocks(item.ID)} deadlines={deadlines} />} />
           : <EmptyList title={filter ? "No sessions match the filter" : "No sessions"} isFiltered={sessions.isFiltered}>{!filter && <p>Clients create sessions to acquire locks.</p>}</EmptyList>)}
         {endings.data !== undefined && kind === "ended" && (matchingEndings.length > 0
-          ? <VirtualTable label="Ended sessions" columns={ENDING_COLUMNS} items={matchingEndings} idOf={({ ID, EndIndex }) => `${ID} ${EndIndex}`}
-              rowClass={({ ID }) => (ID === query.session ? "selected" : "")} row={(ending) => <EndingRow ending={ending} />} />
-          : <NoEndings endings={endings} filter={filter} />)}
+          ? <VirtualTable canStack label="Ended sessions" columns={ENDING_COLUMNS} items={matchingEndings} idOf={({ ID, EndIndex }) => `${ID} ${EndIndex}`}
+              rowClass={({ ID }) => (ID === query.session ? "selected" : "")} row={(ending) => <EndingRow ending={ending} routine={routine} />} />
+          : <NoEndings endings={endings} hasFilter={Boolean(filter || (routine && endings.data?.length))} />)}
       </section>
       {query.session && isLoaded && (
         <SessionPane key={query.session} id={query.session} session={byId.get(query.session)} endings={endings} heldLocks={heldLocks(query.session)}
-          deadlines={deadlines} back={viewUrl("locks", { kind })} />
+          deadlines={deadlines} back={viewUrl("locks", { kind, routine })} />
       )}
       {query.key && isLoaded && <LockPane name={query.key} lock={lock} commands={commandsWaitingFor(lock)} isFiltered={locks.isFiltered} sessions={byId} cause={causeOf(lock)} deadlines={deadlines} />}
       {query.lock && isLoaded && <FairLockPane name={query.lock} fairLock={fairLock} isFiltered={fairLockEntries.isFiltered} deadlines={deadlines} />}
@@ -166,15 +172,25 @@ function NoFairLocks({ entries: { data, isFiltered }, filter }: { entries: Watch
   );
 }
 
-function NoEndings({ endings: { data, isFiltered }, filter }: { endings: WatchResult<unknown>; filter: string }): JSX.Element {
+function RoutineOption({ query, count }: { query: Record<string, string>; count: number }): JSX.Element {
+  const setHidden = (isHidden: boolean) => navigate(viewUrl("locks", { ...query, routine: isHidden ? "hide" : undefined }));
+  return (
+    <label class="option">
+      <input type="checkbox" checked={query.routine === "hide"} onChange={(event) => setHidden(event.currentTarget.checked)} />
+      <span>Hide routine endings <span class="muted">({count.toLocaleString("en")} without locks)</span></span>
+    </label>
+  );
+}
+
+function NoEndings({ endings: { data, isFiltered }, hasFilter }: { endings: WatchResult<unknown>; hasFilter: boolean }): JSX.Element {
   if (data === null) return <EmptyState title="This server does not record why sessions end" />;
-  return <EmptyList title={filter ? "No ended sessions match the filter" : "No sessions have ended recently"} isFiltered={isFiltered} />;
+  return <EmptyList title={hasFilter ? "No ended sessions match the filter" : "No sessions have ended recently"} isFiltered={isFiltered} />;
 }
 
 type DeadlineProps = { deadlines?: Deadlines | null };
 
 function SessionLink({ session }: { session: Pick<Session, "ID" | "Name"> }): JSX.Element {
-  return <a href={viewUrl("locks", { session: session.ID })} title={session.ID}>{displayName(session)}</a>;
+  return <a href={viewUrl("locks", { session: session.ID })} title={`${session.Name} ${session.ID}`.trim()}>{displayName(session)}</a>;
 }
 
 /** `commands` has the sessions of the waiting `lock` commands. `cause` is the ending that started the lock-delay. */
@@ -236,7 +252,7 @@ function SessionRow({ session, heldLocks, deadlines }: { session: Session; heldL
   return (
     <>
       <span role="cell" class="col-holder">
-        <a href={viewUrl("locks", { kind: "sessions", session: session.ID })} title={session.ID}>{displayName(session)}</a>{" "}
+        <a href={viewUrl("locks", { kind: "sessions", session: session.ID })} title={`${session.Name} ${session.ID}`.trim()}>{displayName(session)}</a>{" "}
         <span class="muted mono">{session.Name && shortId(session.ID)}</span>
       </span>
       <span role="cell" class="col-node">{session.Node}</span>

@@ -6,18 +6,29 @@ import { Chip, CopyButton, Detail, formatTime, Notice, shortId } from "../compon
 import { viewUrl } from "../router";
 import { displayName, formatLockDelay, type LockEnding, readLockEnding, type SessionEnding } from "../sessions";
 
-export function EndingRow({ ending }: { ending: SessionEnding }): JSX.Element {
+/** `routine` is the list's filter, which the link keeps. */
+export function EndingRow({ ending, routine }: { ending: SessionEnding; routine?: string }): JSX.Element {
   return (
     <>
       <span role="cell" class="col-holder">
-        <a href={viewUrl("locks", { kind: "ended", session: ending.ID })} title={ending.ID}>{displayName(ending)}</a>{" "}
+        <a href={viewUrl("locks", { kind: "ended", routine, session: ending.ID })} title={`${ending.Name} ${ending.ID}`.trim()}>
+          {displayName(ending)}
+        </a>{" "}
         <span class="muted mono">{ending.Name && shortId(ending.ID)}</span>
       </span>
       <span role="cell" class="col-node">{ending.Node}</span>
       <span role="cell" class="col-reason"><Chip tone={ending.Reason === "destroyed" ? "plain" : "warn"}>{ending.Reason}</Chip></span>
+      <span role="cell" class="col-locks"><EndedLocks ending={ending} /></span>
       <span role="cell" class="col-time">{formatTime(ending.EndTime)}</span>
     </>
   );
+}
+
+/** The number of locks comes first, because a long key may be cut. */
+function EndedLocks({ ending: { Locks, LocksOmitted } }: { ending: SessionEnding }): JSX.Element {
+  if (Locks.length === 0) return <span class="muted">{LocksOmitted ? "not listed" : "none"}</span>;
+  const count = (Locks.length > 1 || LocksOmitted) && <><Chip>{Locks.length}{LocksOmitted && "+"} locks</Chip>{" "}</>;
+  return <>{count}<span class="mono">{Locks[0]}{count && ", …"}</span></>;
 }
 
 export function EndingDetails({ ending }: { ending: SessionEnding }): JSX.Element {
