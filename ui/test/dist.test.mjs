@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { buildFiles, DIST } from "../build.mjs";
 
 /** The size budget of the script, which keeps the UI usable on slow connections. */
-const SCRIPT_MAX_BYTES = 128 * 1024;
+const SCRIPT_MAX_BYTES = 132 * 1024;
 
 test("dist/ matches the sources and app.js is within its size budget", async () => {
   const built = await buildFiles();

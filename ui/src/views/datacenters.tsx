@@ -18,9 +18,9 @@ export async function fetchDatacenters(signal: AbortSignal): Promise<string[]> {
 
 /** Returns the URL of the current view in another datacenter. It omits what exists in only one, such as a session's ID. */
 function urlIn(datacenter: string, { view, query }: Route): string {
-  const { in: prefix, key, kind, service, routine } = query;
+  const { in: prefix, key, kind, service, health, instances, routine } = query;
   if (view === "missing") return viewUrl("keys", {}, datacenter);
-  return viewUrl(view, { in: prefix, key, kind, service, routine }, datacenter);
+  return viewUrl(view, { in: prefix, key, kind, service, health, instances, routine }, datacenter);
 }
 
 /** Shows nothing if the agent's own datacenter is the only one. */

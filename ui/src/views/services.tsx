@@ -1,170 +1,220 @@
-// The Services view: services, nodes and their health checks.
+// The Services view: services, nodes and their health checks. Every list has the unhealthy entries first.
 import type { JSX } from "preact";
-import { useMemo, useRef, useState } from "preact/hooks";
-import { type ApiResponse, parseJson, request, usePoll, useWatch } from "../api";
+import { useMemo, useState } from "preact/hooks";
+import { type ApiResponse, isUnreachable, parseJson, useWatch } from "../api";
 import { EmptyList } from "../components/empty-list";
 import { Chip, formatCount, type Tone } from "../components/primitives";
 import { SidePane } from "../components/side-pane";
 import { VirtualTable } from "../components/virtual-table";
-import { useReportFailure } from "../failures";
+import { useFailures, useReportFailure } from "../failures";
 import { viewUrl } from "../router";
+import {
+  type Check, checkStatus, groupBy, type ServiceHealth, type Status, STATUSES, useServiceHealth, worstFirst, worstStatus,
+} from "../service-health";
 
-type Check = {
-  Node: string; CheckID: string; Name: string; Status: string; Notes: string; Output: string;
-  ServiceID: string; ServiceName: string; Type: string;
-};
-type Node = { Node: string; Address: string; Meta: Record<string, string> | null };
-type Instance = {
-  Node: Node;
-  Service: { ID: string; Service: string; Tags: string[] | null; Address: string; Port: number; Meta: Record<string, string> | null };
-  Checks: Check[];
-};
-type Row = { name: string; kind: "service" | "node"; tags: string[] };
+type Query = Record<string, string>;
+type Node = { Node: string; Address: string };
+type Instance = { Node: Node; Service: { ID: string; Tags: string[] | null; Address: string; Port: number }; Checks: Check[] };
+/** The statuses in `health` are those of a service's instances, or of a node's checks. It is undefined while they are unknown. */
+type Row = { name: string; tags: string[]; health?: ServiceHealth; status: Status };
 
 const parseChecks = (response: ApiResponse) => parseJson<Check[]>(response);
 const parseServices = (response: ApiResponse) => parseJson<Record<string, string[]>>(response);
 const parseNodes = (response: ApiResponse) => parseJson<Node[]>(response);
 const parseInstances = (response: ApiResponse) => parseJson<Instance[]>(response);
 
-const COLUMNS = ["Name", "Health", "Tags"].map((name) => ({ name, class: `col-${name.toLowerCase()}` }));
+const column = (name: string, className = name.toLowerCase()) => ({ name, class: `col-${className}` });
+const COLUMNS = {
+  service: [column("Name"), column("Instances"), column("Health"), column("Tags")],
+  node: [column("Name"), column("Health"), column("Address", "tags")],
+};
 
-/** The pause between two passes over the visible services. */
-const HEALTH_POLL_MS = 300;
+const TONES: Record<Status, Tone> = { passing: "good", warning: "warn", critical: "bad" };
+const NO_CHECKS: Check[] = [];
 
-const TONES: Record<string, Tone> = { passing: "good", warning: "warn", critical: "bad" };
+const parseStatus = (text?: string) => STATUSES.find((status) => status === text);
+const healthOf = (checks: Check[]) => ({ statuses: checks.map(checkStatus), hasChecks: checks.length > 0, isComplete: true });
 
-export function ServicesView({ query }: { query: Record<string, string> }): JSX.Element {
-  const services = useWatch("/v1/catalog/services", "", parseServices);
-  const nodes = useWatch("/v1/catalog/nodes", "", parseNodes);
-  const checks = useWatch("/v1/health/state/any", "", parseChecks);
-  const [filter, setFilter] = useState("");
+export function ServicesView({ query }: { query: Query }): JSX.Element {
   const kind = query.node !== undefined || query.kind === "nodes" ? "node" : "service";
-  const rows = useMemo(() => {
-    const found: Row[] = kind === "node"
-      ? (nodes.data ?? []).map(({ Node, Address }) => ({ name: Node, kind, tags: [Address] }))
-      : Object.entries(services.data ?? {}).map(([name, tags]) => ({ name, kind, tags }));
-    return found.filter(({ name, tags }) => `${name} ${tags.join(" ")}`.toLowerCase().includes(filter.toLowerCase()));
-  }, [services.data, nodes.data, filter, kind]);
-  const health = useServiceChecks(useMemo(() => ({}), [services.data, nodes.data, checks.data]));
-  const error = services.error ?? nodes.error ?? checks.error ?? health.error;
-  useReportFailure(error);
-  // After an error, checks that were passing may be failing, so their last status is not shown.
-  const checksOf = (name: string) =>
-    error ? undefined : kind === "node" ? checks.data?.filter((check) => check.Node === name) : health.checksOf(name);
-  const list = kind === "node" ? nodes : services;
-  const selected = kind === "node" ? query.node : query.service;
+  const [filter, setFilter] = useState("");
+  const { all, list, checks, onView, isHealthKnown } = useRows(kind);
+  const wanted = isHealthKnown ? parseStatus(query.health) : undefined;
+  const matches = useMemo(
+    () => all.filter(({ name, tags }) => `${name} ${tags.join(" ")}`.toLowerCase().includes(filter.toLowerCase())),
+    [all, filter],
+  );
+  const rows = useMemo(() => matches.filter(({ status }) => !wanted || status === wanted), [matches, wanted]);
+  const selected = query[kind];
+  const listQuery = { kind: kind === "node" ? "nodes" : undefined, health: query.health };
+  const back = viewUrl("services", listQuery);
+  const isCounting = isHealthKnown && all.some(({ health }) => !health?.isComplete);
+  const instanceCount = rows.reduce((sum, { health }) => sum + (health?.statuses.length ?? 0), 0);
   return (
     <div class={`panes ${selected ? "with-side-pane" : ""}`}>
       <section class="list" aria-label="Services and nodes">
         <div class="toolbar">
           <h1 class="hidden">Services and nodes</h1>
           <nav class="segments" aria-label="Lists">
-            <a href={viewUrl("services")} aria-current={kind === "service" ? "page" : undefined}>Services</a>
-            <a href={viewUrl("services", { kind: "nodes" })} aria-current={kind === "node" ? "page" : undefined}>Nodes</a>
+            <a href={viewUrl("services", { health: query.health })} aria-current={kind === "service" ? "page" : undefined}>Services</a>
+            <a href={viewUrl("services", { ...listQuery, kind: "nodes" })} aria-current={kind === "node" ? "page" : undefined}>Nodes</a>
           </nav>
+          {isHealthKnown && <HealthFilter label={`Health of ${kind}s`} query={query} parameter="health" items={matches} />}
           <form class="filter" role="search" onSubmit={(event) => event.preventDefault()}>
             <input type="search" data-hotkey="/" aria-label="Filter by name or tag" placeholder="Filter by name or tag" value={filter}
               autocomplete="off" spellcheck={false} onInput={(event) => setFilter(event.currentTarget.value)} />
           </form>
         </div>
         {list.data && (rows.length > 0
-          ? <VirtualTable label={kind === "node" ? "Nodes" : "Services"} columns={COLUMNS} items={rows} idOf={({ name }) => name} selected={selected}
-              onView={health.onView} row={(row) => <ServiceRow row={row} checks={checksOf(row.name)} />} />
-          : <EmptyList title={filter ? `No ${kind}s match the filter` : `No ${kind}s`} isFiltered={list.isFiltered} />)}
-        <p class="footer" aria-live="polite">{formatCount(rows.length, kind)}</p>
+          ? <VirtualTable canStack key={`${kind} ${wanted}`} label={kind === "node" ? "Nodes" : "Services"} columns={COLUMNS[kind]}
+              items={rows} idOf={({ name }) => name} selected={selected} onView={(rows) => onView(rows.map(({ name }) => name))}
+              row={(row) => <ListRow row={row} kind={kind} url={viewUrl("services", { ...listQuery, [kind]: row.name })} />} />
+          : <EmptyList title={filter || wanted ? `No ${kind}s match the filter` : `No ${kind}s`} isFiltered={list.isFiltered} />)}
+        <p class="footer" aria-live="polite">
+          {list.data && formatCount(rows.length, kind)}
+          {kind === "service" && isHealthKnown && (isCounting ? ", counting instances…" : `, ${formatCount(instanceCount, "instance")}`)}
+        </p>
       </section>
       {selected !== undefined && (kind === "node"
-        ? <NodePane key={selected} name={selected} checks={checksOf(selected)} isFiltered={checks.isFiltered} />
-        : <ServicePane key={selected} name={selected} />)}
+        ? <NodePane key={selected} name={selected} back={back} isFiltered={checks.isFiltered}
+            checks={isHealthKnown ? checks.data!.filter(({ Node }) => Node.toLowerCase() === selected.toLowerCase()) : undefined} />
+        : <ServicePane key={selected} name={selected} query={query} back={back} />)}
     </div>
   );
 }
 
-/**
- * Loads the checks of the visible services, including those of their nodes. The list of all checks does not suffice, because it
- * does not say on which nodes a service without checks runs. A service is loaded again after `catalogVersion` has changed.
- */
-function useServiceChecks(catalogVersion: object) {
-  const wanted = useRef({ names: [] as string[], catalogVersion });
-  wanted.current.catalogVersion = catalogVersion;
-  const loaded = useRef(new Map<string, { checks: Check[]; catalogVersion: object }>());
-  const [, rerender] = useState(0);
-  const error = usePoll(async (signal) => {
-    const { names, catalogVersion } = wanted.current;
-    for (const name of names.filter((name) => loaded.current.get(name)?.catalogVersion !== catalogVersion)) {
-      const instances = parseInstances(await request(`/v1/health/service/${encodeURIComponent(name)}`, { signal }));
-      // Instances on one node share its checks.
-      const checks = new Map(instances.flatMap(({ Checks }) => Checks).map((check) => [`${check.Node}\0${check.CheckID}`, check]));
-      loaded.current.set(name, { checks: [...checks.values()], catalogVersion });
-      rerender((count) => count + 1);
-    }
-  }, HEALTH_POLL_MS, []);
-  const onView = (rows: Row[]) => {
-    wanted.current.names = rows.filter(({ kind }) => kind === "service").map(({ name }) => name);
-  };
-  return { checksOf: (name: string) => loaded.current.get(name)?.checks, onView, error };
+/** Watches the catalog, and returns all services or all nodes. */
+function useRows(kind: "service" | "node") {
+  const services = useWatch("/v1/catalog/services", "", parseServices);
+  const nodes = useWatch("/v1/catalog/nodes", "", parseNodes);
+  const checks = useWatch("/v1/health/state/any", "", parseChecks);
+  const names = useMemo(() => Object.keys(services.data ?? {}), [services.data]);
+  const { health, onView, error: healthError } = useServiceHealth(names, checks.data ?? NO_CHECKS, services.data);
+  const error = services.error ?? nodes.error ?? checks.error ?? healthError;
+  useReportFailure(error);
+  const list = kind === "node" ? nodes : services;
+  // After an error, checks that were passing may be failing, so their last status is not shown.
+  const isHealthKnown = !useFailures().some(isUnreachable) && !error && checks.data !== undefined && list.data !== undefined;
+  const all = useMemo(() => {
+    const byNode = groupBy(kind === "node" ? (checks.data ?? []) : [], ({ Node }) => Node.toLowerCase());
+    const found = kind === "node"
+      ? (nodes.data ?? []).map(({ Node, Address }) => ({ name: Node, tags: [Address], health: healthOf(byNode.get(Node.toLowerCase()) ?? []) }))
+      : names.map((name) => ({ name, tags: services.data![name]!, health: health.get(name)! }));
+    const toRow = ({ name, tags, health }: (typeof found)[number]): Row =>
+      ({ name, tags, health: isHealthKnown ? health : undefined, status: worstStatus(health.statuses) });
+    return worstFirst(found.map(toRow), ({ status }) => status);
+  }, [kind, names, nodes.data, checks.data, health, isHealthKnown]);
+  return { all, list, checks, onView, isHealthKnown };
 }
 
-function HealthChip({ checks }: { checks: Check[] }): JSX.Element {
-  if (checks.length === 0) return <span class="muted">no checks</span>;
-  const count = (status: string) => checks.filter((check) => check.Status === status).length;
-  const [worst, other] = ["critical", "warning"].filter(count);
-  if (!worst) return <Chip tone="good">{formatCount(checks.length, "check")} passing</Chip>;
+type FilterProps = { label: string; query: Query; /** The query parameter that holds the choice. */ parameter: string; items: { status: Status }[] };
+
+function HealthFilter({ label, query, parameter, items }: FilterProps): JSX.Element {
+  const current = parseStatus(query[parameter]);
+  return (
+    <nav class="segments health-filter" aria-label={label}>
+      {[undefined, ...STATUSES].map((choice) => (
+        <a href={viewUrl("services", { ...query, [parameter]: choice })} aria-current={choice === current ? "true" : undefined}>
+          {choice ? choice[0]!.toUpperCase() + choice.slice(1) : "All"}{" "}
+          <span class="number">{items.filter(({ status }) => !choice || status === choice).length.toLocaleString("en")}</span>
+        </a>
+      ))}
+    </nav>
+  );
+}
+
+/** `unit` names the things that have the statuses. */
+function HealthChips({ health: { statuses, hasChecks }, unit }: { health: ServiceHealth; unit: "check" | "instance" }): JSX.Element {
+  if (!hasChecks) return <span class="muted">no checks</span>;
+  const count = (wanted: Status) => statuses.filter((status) => status === wanted).length;
+  const [worst, other] = (["critical", "warning"] as const).filter(count);
+  if (!worst) return <Chip tone="good">{unit === "check" ? `${formatCount(statuses.length, unit)} passing` : "all passing"}</Chip>;
   return (
     <>
-      <Chip tone={TONES[worst]}>{count(worst)} of {checks.length} {worst}</Chip>
+      <Chip tone={TONES[worst]}>{count(worst)} of {statuses.length} {worst}</Chip>
       {other && <Chip tone={TONES[other]}>{count(other)} {other}</Chip>}
     </>
   );
 }
 
-/** `checks` is undefined until they are loaded, and after an error. */
-function ServiceRow({ row, checks }: { row: Row; checks?: Check[] }): JSX.Element {
+function ListRow({ row: { name, tags, health }, kind, url }: { row: Row; kind: "service" | "node"; url: string }): JSX.Element {
+  const known = health?.isComplete ? health : undefined;
   return (
     <>
-      <span role="cell" class="col-name"><a href={viewUrl("services", { [row.kind]: row.name })}>{row.name}</a></span>
-      <span role="cell" class="col-health">{checks && <HealthChip checks={checks} />}</span>
-      <span role="cell" class="col-tags">{row.tags.map((tag) => <Chip>{tag}</Chip>)}</span>
+      <span role="cell" class="col-name"><a href={url} title={name}>{name}</a></span>
+      {kind === "service" && <span role="cell" class="col-instances">{known?.statuses.length.toLocaleString("en")}</span>}
+      <span role="cell" class="col-health">{known && <HealthChips health={known} unit={kind === "node" ? "check" : "instance"} />}</span>
+      <span role="cell" class="col-tags">{tags.map((tag) => <Chip>{tag}</Chip>)}</span>
     </>
   );
 }
 
-function ServicePane({ name }: { name: string }): JSX.Element {
+function ServicePane({ name, query, back }: { name: string; query: Query; back: string }): JSX.Element {
   const { data, isFiltered, error } = useWatch(`/v1/health/service/${encodeURIComponent(name)}`, "", parseInstances);
   useReportFailure(error);
+  const isKnown = !useFailures().some(isUnreachable) && !error;
+  const rated = (isKnown && data ? data : []).map((instance) => ({ instance, status: worstStatus(instance.Checks.map(checkStatus)) }));
+  const wanted = parseStatus(query.instances);
+  const shown = worstFirst(rated, ({ status }) => status).filter(({ status }) => !wanted || status === wanted);
   return (
-    <SidePane title={name} label="Service" back={viewUrl("services")}>
+    <SidePane title={name} label="Service" back={back}>
       {data?.length === 0 && <EmptyList title="No instances" isFiltered={isFiltered} />}
-      {!error && data?.map(({ Node, Service, Checks }) => (
-        <section class="instance">
-          <h2>{Service.ID} <HealthChip checks={Checks} /></h2>
-          <p>
-            on <a href={viewUrl("services", { node: Node.Node })}>{Node.Node}</a> at <code>{Service.Address || Node.Address}{Service.Port ? `:${Service.Port}` : ""}</code>{" "}
-            {Service.Tags?.map((tag) => <Chip>{tag}</Chip>)}
-          </p>
-          {Checks.length > 0 && <CheckList checks={Checks} />}
-        </section>
-      ))}
+      {rated.length > 0 && <HealthFilter label="Health of instances" query={query} parameter="instances" items={rated} />}
+      {rated.length > 0 && shown.length === 0 && <EmptyList title="No instances match the filter" isFiltered={isFiltered} />}
+      {shown.map(({ instance }) => <InstanceCard key={`${instance.Node.Node}\0${instance.Service.ID}`} instance={instance} />)}
     </SidePane>
   );
 }
 
-function NodePane({ name, checks, isFiltered }: { name: string; checks?: Check[]; isFiltered?: boolean }): JSX.Element {
+function InstanceCard({ instance: { Node, Service, Checks } }: { instance: Instance }): JSX.Element {
+  const passing = Checks.filter((check) => checkStatus(check) === "passing");
+  // Several passing checks share one line, so that an instance with many checks is as short as any other.
+  const folded = passing.length > 1 ? passing : [];
   return (
-    <SidePane title={name} label="Node" back={viewUrl("services", { kind: "nodes" })}>
+    <section class="instance">
+      <h2>{Service.ID} <HealthChips health={healthOf(Checks)} unit="check" /></h2>
+      <p>
+        on <a href={viewUrl("services", { node: Node.Node })}>{Node.Node}</a> at{" "}
+        <code>{Service.Address || Node.Address}{Service.Port ? `:${Service.Port}` : ""}</code>{" "}
+        {Service.Tags?.map((tag) => <Chip>{tag}</Chip>)}
+      </p>
+      {Checks.length > folded.length && <CheckList checks={Checks.filter((check) => !folded.includes(check))} />}
+      {folded.length > 0 && (
+        <details>
+          <summary><Chip tone="good">{folded.length} passing</Chip> <span class="muted">{folded.map(checkName).join(", ")}</span></summary>
+          <CheckList checks={folded} />
+        </details>
+      )}
+    </section>
+  );
+}
+
+type NodeProps = { name: string; back: string; checks?: Check[]; isFiltered?: boolean };
+
+function NodePane({ name, back, checks, isFiltered }: NodeProps): JSX.Element {
+  return (
+    <SidePane title={name} label="Node" back={back}>
       {checks && (checks.length > 0 ? <CheckList checks={checks} /> : <EmptyList title="No health checks" isFiltered={isFiltered} />)}
     </SidePane>
   );
 }
 
+const checkName = ({ Name, CheckID }: Check) => Name || CheckID;
+
+/** A failing check shows its notes and output. A passing check takes one line, which the user can open. */
 function CheckList({ checks }: { checks: Check[] }): JSX.Element {
   return (
     <ul class="checks">
-      {checks.map((check) => (
-        <li>
-          <p><Chip tone={TONES[check.Status]}>{check.Status}</Chip> <b>{check.Name || check.CheckID}</b> <span class="muted">{[check.Type, check.ServiceName].filter(Boolean).join(", ")}</span></p>
-          {check.Notes && <p>{check.Notes}</p>}
-          {check.Output && <pre tabIndex={0}>{check.Output}</pre>}
+      {worstFirst(checks, checkStatus).map((check) => (
+        <li key={check.CheckID}>
+          <details open={checkStatus(check) !== "passing"}>
+            <summary>
+              <Chip tone={TONES[checkStatus(check)]}>{check.Status}</Chip> <b>{checkName(check)}</b>{" "}
+              <span class="muted">{[check.Type, check.ServiceName].filter(Boolean).join(", ")}</span>
+            </summary>
+            {check.Notes && <p>{check.Notes}</p>}
+            {check.Output ? <pre tabIndex={0}>{check.Output}</pre> : <p class="muted">The check has no output.</p>}
+          </details>
         </li>
       ))}
     </ul>
