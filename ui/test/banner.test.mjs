@@ -74,17 +74,21 @@ test("a server that is down has one banner in every view", async () => {
   assert.deepEqual(await appearanceProblems(page, "banner-down"), []);
 });
 
-test("a save that the server did not confirm says so, without a second banner", async () => {
+test("a failed save says what became of the change, and does not repeat the banner", async () => {
   const server = await start();
   await show("keys?key=app/a");
   await button("Edit").click();
   await page.getByLabel("Value", { exact: true }).fill("2");
-  await server.crash();
+  const outcome = page.locator(".editor").getByRole("alert");
+  await page.route(/cas=/, (route) => server.crash().then(() => route.continue()));
 
   await button("Save").click();
-
-  await page.locator(".editor").getByRole("alert").getByText("check whether the change took effect").waitFor();
+  await outcome.getByText("check whether the change took effect").waitFor();
   await assertOneBanner(/Failed to connect/);
+
+  await button("Save").click();
+  await outcome.getByText("Try again when the server responds.").waitFor();
+  assert.equal(await page.getByText("Failed to connect").count(), 1);
   assert.deepEqual(await appearanceProblems(page, "banner-save"), []);
 });
 

@@ -1,6 +1,8 @@
 // Basic components and formatters that are shared by all views.
 import type { ComponentChildren, JSX } from "preact";
 import { useEffect, useId, useRef, useState } from "preact/hooks";
+import { isUnreachable } from "../api";
+import { useFailures } from "../failures";
 import { Icon } from "./icons";
 import { showToast } from "./dialog";
 
@@ -46,7 +48,13 @@ export function ActionError({ message }: { message?: string }): JSX.Element | nu
   const element = useRef<HTMLParagraphElement>(null);
   // After Ctrl+S in a long form, the message would be below the visible part.
   useEffect(() => void element.current?.scrollIntoView({ block: "nearest" }), [message]);
-  return message ? <p ref={element} class="action-error" role="alert"><Icon name="warning" /> <ErrorText message={message} /></p> : null;
+  const isInBanner = useFailures().some((error) => isUnreachable(error) && error.message === message);
+  if (!message) return null;
+  return (
+    <p ref={element} class="action-error" role="alert">
+      <Icon name="warning" /> {isInBanner ? "The request failed. Try again when the server responds." : <ErrorText message={message} />}
+    </p>
+  );
 }
 
 /** Shows an error message, which puts commands in backticks. */
