@@ -1,6 +1,6 @@
 // Builds the web UI into `dist/`. The output is committed so that building the server does not require Node.
 import { createHash } from "node:crypto";
-import { mkdir, readFile, writeFile } from "node:fs/promises";
+import { mkdir, readdir, readFile, writeFile } from "node:fs/promises";
 import { fileURLToPath } from "node:url";
 import { build } from "esbuild";
 
@@ -11,7 +11,9 @@ async function licenseNotices(paths) {
   const packages = new Set(paths.flatMap((path) => path.match(/node_modules\/((?:@[^/]+\/)?[^/]+)/)?.[1] ?? []));
   let text = "";
   for (const name of [...packages].sort()) {
-    const license = await readFile(new URL(`node_modules/${name}/LICENSE`, import.meta.url), "utf8");
+    const directory = new URL(`node_modules/${name}/`, import.meta.url);
+    const file = (await readdir(directory)).includes("LICENSE") ? "LICENSE" : "LICENSE.md";
+    const license = (await readFile(new URL(file, directory), "utf8")).replaceAll("\r\n", "\n");
     text += `/*! The web UI includes the npm package "${name}", under the following licence.\n\n${license.trim()}\n*/\n`;
   }
   return Buffer.from(text);

@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { buildFiles, DIST } from "../build.mjs";
 
 /** The size budget of the script, which keeps the UI usable on slow connections. */
-const SCRIPT_MAX_BYTES = 132 * 1024;
+const SCRIPT_MAX_BYTES = 192 * 1024;
 
 test("dist/ matches the sources and app.js is within its size budget", async () => {
   const built = await buildFiles();
@@ -18,8 +18,8 @@ test("dist/ matches the sources and app.js is within its size budget", async () 
 
 test("app.js contains the licences of the libraries in it", async () => {
   const script = await readFile(new URL("app.js", DIST), "utf8");
-  for (const name of ["preact", "diff"]) {
-    const license = await readFile(new URL(`../node_modules/${name}/LICENSE`, import.meta.url), "utf8");
-    assert.ok(script.includes(license.trim()), name);
+  for (const path of ["preact/LICENSE", "diff/LICENSE", "js-yaml/LICENSE", "jsonc-parser/LICENSE.md"]) {
+    const license = await readFile(new URL(`../node_modules/${path}`, import.meta.url), "utf8");
+    assert.ok(script.includes(license.trim().replaceAll("\r\n", "\n")), path);
   }
 });

@@ -1,8 +1,8 @@
-// Browser tests of actions that rewrite a key: conflicts with other writers, and the key's TTL.
+// Browser tests of actions that rewrite a key: conflicts with other writers, the key's TTL, line numbers and syntax errors.
 import assert from "node:assert/strict";
 import { after, afterEach, before, beforeEach, test } from "node:test";
 import { appearanceProblems } from "./accessibility.mjs";
-import { freshPage, launch, waitUntil } from "./browser.mjs";
+import { freshPage, launch, PHONE, waitUntil } from "./browser.mjs";
 import { Server } from "./server.mjs";
 
 let browser, server, page, errors;
@@ -187,4 +187,88 @@ test("releasing a lock warns that it removes the key's TTL, even one that was se
 
   await dialog().getByText("A release removes the key's TTL of 1h0m0s. The key will be permanent.").waitFor();
   assert.deepEqual(await appearanceProblems(page, "release"), []);
+});
+
+const warning = () => page.getByRole("alert", { name: "Syntax error" });
+const lineNumber = (number) => page.locator(".line-numbers").getByText(String(number), { exact: true });
+
+/** Clicks at the height of a line number, and returns the number of the line in which the browser has put the caret. */
+async function lineBeside(number) {
+  const { x, y, width, height } = await lineNumber(number).boundingBox();
+  await page.mouse.click(x + width + 30, y + height / 2);
+  return valueField().evaluate(({ value, selectionStart }) => value.slice(0, selectionStart).split("\n").length);
+}
+
+for (const [device, options] of [["desktop", {}], ["phone", PHONE]]) {
+  test(`line numbers stay beside their lines in the largest value, and an error in it can be found: ${device}`, async () => {
+    ({ page, errors } = await freshPage(browser, options));
+    const lines = Array.from({ length: 9000 }, (_, i) => `key_${i}: ${i % 10 ? "value ✓ 漢" : "a long line ".repeat(25)}`);
+    const text = lines.join("\n");
+    const value = text + "x".repeat(512 * 1024 - Buffer.byteLength(text));
+    await server.put("large.yaml", value);
+    await open({ key: "large.yaml" });
+    await click("Edit");
+    await valueField().evaluate((area) => area.scrollTo(0, 0));
+    assert.equal(await lineBeside(3), 3);
+    await valueField().evaluate((area) => area.scrollTo(400, area.scrollHeight - area.clientHeight - 7));
+    await lineNumber(9000).waitFor();
+    assert.equal(await lineBeside(8995), 8995);
+    assert.ok((await page.locator(".line-numbers div").count()) < 100);
+
+    await valueField().evaluate((area) => area.setSelectionRange(area.value.indexOf("key_7001"), area.value.indexOf("key_7001") + 8));
+    await page.keyboard.insertText("key_7000");
+    await page.keyboard.press("Control+Home");
+    await click("Save");
+    await warning().getByText("Invalid YAML at line 7002, column 1: duplicated mapping key.").waitFor();
+    await click("Go to line 7002");
+
+    await page.locator(".line-numbers .marked", { hasText: "7002" }).waitFor();
+    assert.equal(await valueField().evaluate(({ value, selectionStart }) => value.substr(selectionStart, 15)), "key_7000: value");
+    assert.equal(await lineBeside(7002), 7002);
+  });
+
+  test(`invalid JSON is saved only after a warning that says where the error is: ${device}`, async () => {
+    ({ page, errors } = await freshPage(browser, options));
+    const broken = '{\n  "a": 1\n  "b": 2\n}';
+    await server.put("was-json", '{"a":1}');
+    await edit("was-json", broken);
+
+    for (let i = 0; i < 2; i++) await page.keyboard.press("Control+s");
+
+    await warning().getByText("Invalid JSON at line 3, column 3: comma expected.").waitFor();
+    assert.deepEqual(await appearanceProblems(page, `syntax-${device}`), []);
+    assert.equal(String(await server.value("was-json")), '{"a":1}');
+    await click("Save anyway");
+    await waitUntilSaved();
+    assert.equal(String(await server.value("was-json")), broken);
+  });
+}
+
+test("a new key is checked too, and a corrected value is saved without a warning", async () => {
+  await open({ new: "1" });
+  await page.getByLabel("Key", { exact: true }).fill("new.yml");
+  await valueField().fill("a:\n\tb: 1");
+  await click("Save");
+  await warning().getByText("Invalid YAML at line 2").waitFor();
+
+  await valueField().fill("a:\n  b: 1");
+  await warning().waitFor({ state: "detached" });
+  await click("Save");
+
+  await waitUntilSaved();
+});
+
+test("saving an invalid value anyway still asks before it overwrites another writer's change", async () => {
+  await server.put("both.json", "{}");
+  await edit("both.json", "{");
+  await server.put("both.json", "[]");
+
+  await click("Overwrite…");
+  await click("Save anyway");
+
+  await dialog().waitFor();
+  assert.equal(String(await server.value("both.json")), "[]");
+  await click("Overwrite", dialog());
+  await waitUntilSaved();
+  assert.equal(String(await server.value("both.json")), "{");
 });

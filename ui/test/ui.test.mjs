@@ -340,8 +340,7 @@ test("the editor validates input and preserves JSON numbers, binary values and C
   await button("Format").click();
   assert.equal(await valueField().inputValue(), '{\n  "big": 12345678901234567890,\n  "list": [\n    1.0,\n    {}\n  ]\n}');
   await valueField().fill('{"a":}');
-  await waitForText("Invalid JSON");
-  assert.equal(await button("Save").isDisabled(), true);
+  await waitForText("Invalid JSON at line 1, column 6");
   await button("Discard").click();
 
   await server.put("formats/bytes", new Uint8Array([0xff, 0x00, 0x41]));

@@ -12,6 +12,7 @@ async function load(name, type = "ts") {
 
 const { fromHex, valueKind, formatSize, toHex, toText } = await load("value-encoding");
 const { formatJson } = await load("json-format");
+const { findSyntaxProblem } = await load("value-syntax");
 const { unifiedDiff } = await load("diff");
 const { parseLinks, formatLinks } = await load("acl-objects");
 const { parseConsulLink } = await load("consul-links");
@@ -107,4 +108,58 @@ test("links to Consul's UI map to views", () => {
     assert.deepEqual([datacenter, `${view} ${JSON.stringify(query)}`], ["dc1", expected], path);
   }
   for (const path of ["", "dc1/intentions", "dc1/kv/%zz/edit"]) assert.equal(parseConsulLink(path), null, path);
+});
+
+function problemOf(key, previous, text, isJsonSelected = false) {
+  const problem = findSyntaxProblem({ key, previous, text, isJsonSelected });
+  return problem && `${problem.syntax} ${problem.line}:${problem.column}`;
+}
+
+test("the key's extension or the previous value decides the syntax, and an error has a position", () => {
+  for (const [expected, ...edit] of [
+    ["JSON 3:3", "a.json", "", '{\n  "a": 1\n  "b": 2\n}'],
+    ["JSON 1:4", "a.JSON", "", "[1,]"],
+    ["JSON 1:1", "a.json", "{}", ""],
+    ["JSON 1:1", "a.json", "{}", "// note\n{}"],
+    ["JSON 1:7", "a", '{"a":1}', '{"a":1'],
+    ["JSON 1:7", "new", "", '{"a":1'],
+    ["JSON 1:1", "a", "", "word", true],
+    ["JSON 1:2", "a.json", "", '{{"a":1}}'],
+    ["JSON 1:16", "a.json", "", '{"a":"${HOME}" "b":"{{ x }}"}'],
+    ["YAML 2:3", "a.yml", "", "a: 1\n b: 2"],
+    ["YAML 2:1", "a.yaml", "", "a: 1\na: 2"],
+    ["YAML 2:1", "config/app/data", "a:\n  b: 1", "a:\n\tb: 1"],
+    ["YAML 2:3", "a", "- a: 1\n- a: 2", "a: 1\n b: 2"],
+    ["YAML 2:3", "a.yaml", "", "a: ${HOME}\n b: 2"],
+    ["YAML 4:1", "a.yaml", "a: |\n  {{ x }}\nb: 1", "a: |\n  {{ x }}\nb: 1\nb: 2"],
+  ]) {
+    assert.equal(problemOf(...edit), expected, JSON.stringify(edit));
+  }
+  assert.match(problemOf("a.json", "", "[".repeat(512 * 1024)), /^JSON/);
+});
+
+test("valid values, plain text, templates and unchanged values cause no warning", () => {
+  for (const edit of [
+    ["a.json", "", "12"],
+    ["a.json", "", ""],
+    ["a.json", "{broken", "{broken"],
+    ["a.yaml", "{}", "a: 1", true],
+    ["a.yaml", "", "a: [\n  1,\n]\n---\nb: !Ref x\nc: &c !If {d: 1}\ne:\n  <<: *c"],
+    ["motd", "Note: closed today", "Note: closed: today"],
+    ["motd", "Dear all: hello\nThe end: bye", "a: b: c"],
+    ["notes.txt", "a: 1\nb: 2", "a: b: c"],
+    ["list", "- milk\n- eggs", "- milk\neggs: a: b"],
+    ["count", "12", "twelve"],
+    ["was-json", '{"a":1}', "disabled"],
+    ["new", "", "[section]\na = 1"],
+    ["lines", '{"a":1}\n{"a":2}', '{"a":1}\n{"a":3}'],
+    ["a.json.tpl", "", '{"a": @A@}'],
+    ["a.json", "", '{"port": ${PORT}}'],
+    ["a.json", "", '{"a": "{{ key "a/b" }}"}'],
+    ["a.json", "{}", '[{{ range services }}"{{ .Name }}",{{ end }}]', true],
+    ["a.yaml", "a: 1\nb: 2", "{{- if .On }}\na: 1\n{{- end }}\nb: 2"],
+    ["a.yaml", "", "{% for x in y %}\n- {{ x }}\n{% endfor %}"],
+  ]) {
+    assert.equal(problemOf(...edit), undefined, JSON.stringify(edit));
+  }
 });

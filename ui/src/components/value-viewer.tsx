@@ -58,13 +58,9 @@ export function toDraftText(value: Uint8Array, format: Format): string {
   return format === "hex" ? toHex(value) : (toText(value) ?? "").replace(/\r\n/g, "\n");
 }
 
-/** Returns a message if `text` is not valid in the given format, and null otherwise. */
+/** Returns a message if `text` cannot be converted to bytes, and null otherwise. */
 export function draftError(text: string, format: Format): string | null {
-  if (format === "text") return null;
-  if (format === "json") {
-    const error = jsonError(text);
-    return error && `Invalid JSON: ${error}`;
-  }
+  if (format !== "hex") return null;
   try {
     fromHex(text);
     return null;

@@ -5,6 +5,7 @@ import { AclContext } from "../acl";
 import { parseJson, request, useLoad } from "../api";
 import { type AclObject, formatLinks, type LinkField, parseLinks } from "../acl-objects";
 import { ActionError, Chip, CopyButton, Detail, Field, Notice, useAction } from "../components/primitives";
+import { CodeArea } from "../components/code-area";
 import { ConfirmDialog, showToast } from "../components/dialog";
 import { SidePane } from "../components/side-pane";
 import { useReportFailure } from "../failures";
@@ -85,7 +86,7 @@ function ObjectForm({ kind, object, isNew, canWrite, onSave }: FormProps): JSX.E
             ...ids, value: texts[field] ?? asText(object, field), readOnly: !canWrite, autocomplete: "off", spellcheck: false,
             onInput: (event: { currentTarget: { value: string } }) => setTexts({ ...texts, [field]: event.currentTarget.value }),
           };
-          return field === "Rules" ? <textarea {...props} class="mono" /> : <input {...props} class={isLinkField(field) ? "mono" : ""} />;
+          return field === "Rules" ? <CodeArea {...props} /> : <input {...props} class={isLinkField(field) ? "mono" : ""} />;
         }} />
       ))}
       {object.TemplatedPolicies && <p>Templated policies: {object.TemplatedPolicies.map((policy) => <Chip>{policy.TemplateName} {policy.TemplateVariables?.name}</Chip>)}</p>}

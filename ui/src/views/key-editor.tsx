@@ -1,12 +1,14 @@
 // The KV editor. It saves with check-and-set. If the key changes during the edit, the editor shows that change, and overwrites
-// it only after the user has confirmed what is lost.
-import type { JSX } from "preact";
-import { useEffect, useRef, useState } from "preact/hooks";
+// it only after the user has confirmed what is lost. It warns before it saves invalid JSON or YAML.
+import type { JSX, RefObject } from "preact";
+import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import { formatSize, toText, valueKind } from "../value-encoding";
+import { describeProblem, findSyntaxProblem, firstError, type SyntaxProblem } from "../value-syntax";
 import { formatJson } from "../json-format";
 import type { Entry } from "../kv";
 import { write } from "../kv";
 import { ActionError, Field, Notice, useAction } from "../components/primitives";
+import { CodeArea, goTo } from "../components/code-area";
 import { ConfirmDialog, showToast } from "../components/dialog";
 import { ValueDiff } from "../components/value-diff";
 import { defaultFormat, draftError, type Format, FormatSelector, toDraftText } from "../components/value-viewer";
@@ -29,6 +31,8 @@ export function Editor({ name, onName, live, refresh, onDone }: Props): JSX.Elem
   /** The entry that the confirmation dialog shows. A change that arrives later is not overwritten. */
   const [overwriting, setOverwriting] = useState<Entry>();
   const formElement = useRef<HTMLFormElement>(null);
+  const valueField = useRef<HTMLTextAreaElement>(null);
+  const syntax = useSyntaxWarning(name, draft, live);
   const changed = isChanged(draft);
   const change = (update: Partial<Draft>) => {
     const next = { ...draft, ...update };
@@ -63,9 +67,10 @@ export function Editor({ name, onName, live, refresh, onDone }: Props): JSX.Elem
   const overwrite = async () => {
     if (!(await saveOver(overwriting!))) throw new Error("Failed to save the key: another client has changed it again. Cancel, review the change and try again.");
   };
+  const proceed = () => (!hasConflict ? save(draft.base) : live ? setOverwriting(live) : save(null));
   const onSubmit = (event: Event) => {
     event.preventDefault();
-    if (!validationError && !isBusy && !hasConflict) save(draft.base);
+    if (!validationError && !isBusy && !hasConflict && syntax.check()) proceed();
   };
   const onKeyDown = (event: KeyboardEvent) => {
     event.stopPropagation();
@@ -88,9 +93,10 @@ export function Editor({ name, onName, live, refresh, onDone }: Props): JSX.Elem
         {onName && <NameField name={name} onName={onName} />}
         {hasConflict && (
           <Conflict base={draft.base} live={live} isNew={onName !== undefined} isBusy={isBusy || validationError !== null}
-            onOverwrite={() => (live ? setOverwriting(live) : save(null))} onDiscard={() => close(live !== null)} />
+            onOverwrite={() => syntax.check() && proceed()} onDiscard={() => close(live !== null)} />
         )}
-        <ValueField draft={draft} onChange={change} isNew={onName !== undefined} onFile={upload} />
+        <ValueField draft={draft} field={valueField} problem={syntax.problem} onChange={change} isNew={onName !== undefined} onFile={upload} />
+        {syntax.problem && <SyntaxWarning problem={syntax.problem} field={valueField} isBusy={isBusy} onSave={proceed} />}
         <Field name="Flags" isShort input={(ids) => (
           <input {...ids} inputMode="numeric" value={draft.flags} autocomplete="off" onInput={(event) => change({ flags: event.currentTarget.value.trim() })} />
         )} />
@@ -114,6 +120,36 @@ export function Editor({ name, onName, live, refresh, onDone }: Props): JSX.Elem
   );
 }
 
+/** `check` returns whether the draft can be saved without a warning. `problem` lasts until the draft or the key changes. */
+function useSyntaxWarning(key: string, draft: Draft, live: Entry | null): { problem?: SyntaxProblem; check: () => boolean } {
+  const [found, setFound] = useState<{ problem?: SyntaxProblem; key: string; draft: Draft; index?: number }>();
+  const check = () => {
+    const edit = { key, text: draft.text, previous: draft.base ? toDraftText(draft.base.value, "text") : "" };
+    const problem = draft.format === "hex" ? undefined : findSyntaxProblem({ ...edit, isJsonSelected: draft.format === "json" });
+    setFound({ problem, key, draft, index: live?.modifyIndex });
+    return !problem;
+  };
+  const isCurrent = found?.key === key && found.draft === draft && found.index === live?.modifyIndex;
+  return { problem: isCurrent ? found.problem : undefined, check };
+}
+
+type WarningProps = { problem: SyntaxProblem; field: RefObject<HTMLTextAreaElement | null>; isBusy: boolean; onSave: () => void };
+
+function SyntaxWarning({ problem, field, isBusy, onSave }: WarningProps): JSX.Element {
+  const section = useRef<HTMLElement>(null);
+  useEffect(() => void section.current!.scrollIntoView({ block: "nearest" }), [problem]);
+  return (
+    <section class="conflict" ref={section} role="alert" aria-label="Syntax error">
+      <p><b>{describeProblem(problem)}</b> The value has not been saved.</p>
+      <div class="actions">
+        <button type="button" class="danger" disabled={isBusy} onClick={onSave}>Save anyway</button>
+        {/* This button can appear where Save was, and then receives the second half of a double click. */}
+        <button type="button" class="primary" onClick={() => goTo(field.current!, problem)}>Go to line {problem.line}</button>
+      </div>
+    </section>
+  );
+}
+
 function NameField({ name, onName }: { name: string; onName: (name: string) => void }): JSX.Element {
   const field = useRef<HTMLInputElement>(null);
   useEffect(() => {
@@ -128,10 +164,18 @@ function NameField({ name, onName }: { name: string; onName: (name: string) => v
   );
 }
 
-type ValueProps = { draft: Draft; isNew: boolean; onChange: (update: Partial<Draft>) => void; onFile: (file?: File) => void };
+type ValueProps = {
+  draft: Draft;
+  field: RefObject<HTMLTextAreaElement | null>;
+  /** The error that the warning shows. */
+  problem?: SyntaxProblem;
+  isNew: boolean;
+  onChange: (update: Partial<Draft>) => void;
+  onFile: (file?: File) => void;
+};
 
-function ValueField({ draft, isNew, onChange, onFile }: ValueProps): JSX.Element {
-  const field = useRef<HTMLTextAreaElement>(null);
+function ValueField({ draft, field, problem, isNew, onChange, onFile }: ValueProps): JSX.Element {
+  const hint = useMemo(() => (draft.format === "json" && draft.text ? firstError(draft.text, "JSON") : undefined), [draft]);
   useEffect(() => {
     // Scrolling could move a conflict out of view.
     if (!isNew) field.current!.focus({ preventScroll: true });
@@ -161,8 +205,9 @@ function ValueField({ draft, isNew, onChange, onFile }: ValueProps): JSX.Element
         </label>
         {bytes && <span class="muted">{formatSize(bytes.length)}</span>}
       </div>
-      <textarea id="value" ref={field} class="mono" value={draft.text} spellcheck={false} autocomplete="off" wrap={draft.format === "hex" ? "soft" : "off"}
+      <CodeArea id="value" fieldRef={field} value={draft.text} markedLine={(problem ?? hint)?.line}
         onInput={(event) => onChange({ text: event.currentTarget.value })} />
+      {hint && !problem && <small>{describeProblem(hint)}</small>}
     </div>
   );
 }
