@@ -69,7 +69,7 @@ export function useServiceHealth(names: string[], checks: Check[], catalogVersio
 
 /** The pause between two passes. Each pass reads the visible services that are out of date, and a limited number of others. */
 const PASS_PAUSE_MS = 300;
-const FIRST_READS_PER_PASS = 100;
+const FIRST_READS_PER_PASS = 50;
 /** This is low, because any registration makes all services out of date, and a large catalog changes all the time. */
 const REREADS_PER_PASS = 10;
 
@@ -86,17 +86,17 @@ function useInstanceIds(names: string[], catalogVersion: unknown) {
   const error = usePoll(async (signal) => {
     const { names, catalogVersion, visible } = latest.current;
     const isStale = (name: string) => loaded.get(name)?.catalogVersion !== catalogVersion;
-    const batch = new Set([
-      ...visible.filter((name) => names.includes(name) && isStale(name)),
-      ...names.filter((name) => !loaded.has(name)).slice(0, FIRST_READS_PER_PASS),
-      ...[...loaded.keys()].filter(isStale).slice(0, REREADS_PER_PASS),
-    ]);
-    for (const name of batch) {
-      const ids = await readInstanceIds(name, signal);
-      loaded.delete(name);
-      loaded.set(name, { ids, catalogVersion });
-    }
-    if (batch.size > 0) setInstances(new Map([...loaded].map(([name, { ids }]) => [name, ids])));
+    const read = async (batch: string[]) => {
+      for (const name of batch) {
+        const ids = await readInstanceIds(name, signal);
+        loaded.delete(name);
+        loaded.set(name, { ids, catalogVersion });
+      }
+      if (batch.length > 0) setInstances(new Map([...loaded].map(([name, { ids }]) => [name, ids])));
+    };
+    await read(visible.filter((name) => names.includes(name) && isStale(name)));
+    await read(names.filter((name) => !loaded.has(name)).slice(0, FIRST_READS_PER_PASS));
+    await read([...loaded.keys()].filter(isStale).slice(0, REREADS_PER_PASS));
   }, PASS_PAUSE_MS, []);
   return { instances, onView: (visible: string[]) => void (latest.current.visible = visible), error };
 }

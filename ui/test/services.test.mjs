@@ -59,6 +59,16 @@ test("unhealthy services and nodes come first, and the order follows their check
   await waitForFirstRows("host", "zombie", "alpha");
 });
 
+test("a failing check is shown before the instances have been counted", async () => {
+  await page.route("**/v1/catalog/service/*", () => {});
+
+  await open({});
+
+  await row("web").getByText("1 of 3 critical").waitFor();
+  await page.getByText("counting instances…").waitFor();
+  assert.equal(await page.getByText("all passing").count(), 0);
+});
+
 test("the list counts instances, and follows a registration that changes no check", async () => {
   await open({});
   await page.getByText(`${HEALTHY_SERVICES + 4} services, ${HEALTHY_SERVICES + 6} instances`).waitFor();

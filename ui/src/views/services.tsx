@@ -137,8 +137,10 @@ function HealthChips({ health: { statuses, hasChecks }, unit }: { health: Servic
   );
 }
 
-function ListRow({ row: { name, tags, health }, kind, url }: { row: Row; kind: "service" | "node"; url: string }): JSX.Element {
-  const known = health?.isComplete ? health : undefined;
+function ListRow({ row, kind, url }: { row: Row; kind: "service" | "node"; url: string }): JSX.Element {
+  const { name, tags, health, status } = row;
+  // A failing check is shown at once. That all instances pass is known only after they have been read.
+  const known = health?.isComplete || status !== "passing" ? health : undefined;
   return (
     <>
       <span role="cell" class="col-name"><a href={url} title={name}>{name}</a></span>
