@@ -89,12 +89,13 @@ function firstJsonError(text: string): ParseError | undefined {
   let error: ParseError | undefined;
   const onError = (code: number, offset: number) => {
     // The names are of the form `CommaExpected`.
-    error ??= { reason: printParseErrorCode(code).replace(/\B[A-Z]/g, " $&").toLowerCase(), offset };
+    error = { reason: printParseErrorCode(code).replace(/\B[A-Z]/g, " $&").toLowerCase(), offset };
+    throw error;
   };
   try {
     visit(text, { onError }, { disallowComments: true });
   } catch {
-    // Thousands of nested brackets overflow the parser's stack.
+    // The parser has stopped at the first error, or thousands of nested brackets have overflowed its stack.
   }
   return error ?? { reason: message, offset: 0 };
 }

@@ -170,7 +170,7 @@ const isCut = (locator) => locator.evaluate((element) => element.closest("[role=
 
 for (const [device, options, name] of [
   ["desktop", {}, "patroni-orders-db-eu-central-1a-replica-02.production.internal"],
-  ["phone", PHONE, "orders-db-eu-central-1a-replica-02"],
+  ["phone", PHONE, "orders-db-eu-central-1b-replica-03"],
 ]) {
   test(`no list cuts the holder's name while other columns have space: ${device}`, async () => {
     ({ page, errors } = await freshPage(browser, options));
