@@ -172,7 +172,7 @@ function describeStatus(status: number, text: string): string {
     return `The server rejected the request: ${detail || "permission denied"}. ${USE_ANOTHER_TOKEN}`;
   }
   if (/no cluster leader/i.test(detail)) return "The request had no effect, because the cluster has no leader. Try again after one has been elected.";
-  if (status === 404) return `${detail || "The requested resource was not found (HTTP 404)"}. Check the link, or choose from the list.`;
+  if (status === 404) return `${detail || "Not found (HTTP 404)"}. Check the link, or choose from the list.`;
   if (status === 501) return "This server does not support the request (HTTP 501). Upgrade it, or use another server.";
   const failure = detail ? `Request failed: ${detail}.` : `Request failed with HTTP status ${status}.`;
   if (status === 429) return `${failure} Try again later.`;

@@ -45,7 +45,7 @@ export function useHistoryList(name: string, kind: "history" | "deleted", pageSi
  */
 export async function readVersion(key: string, index: number, signal: AbortSignal): Promise<Entry> {
   const [version] = parseEntries(await request(keyPath(key), { query: { history: "", after: index + 1, limit: 1 }, signal }));
-  if (version?.modifyIndex !== index) throw new Error(`The version at index ${index} is no longer retained. Choose a later version.`);
+  if (version?.modifyIndex !== index) throw new Error(`The version at index ${index} is no longer retained. Choose another.`);
   return version;
 }
 

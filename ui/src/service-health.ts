@@ -57,10 +57,12 @@ export type ServiceHealth = {
  */
 export function useServiceHealth(names: string[], checks: Check[], catalogVersion: unknown) {
   const { instances, onView, error } = useInstanceIds(names, catalogVersion);
-  const [byInstance, byService] = useMemo(() => [groupBy(checks, keyOf), groupBy(checks, ({ ServiceName }) => ServiceName)], [checks]);
+  const byInstance = useMemo(() => groupBy(checks, keyOf), [checks]);
+  const byService = useMemo(() => groupBy(checks, ({ ServiceName }) => ServiceName), [checks]);
   const health = useMemo(() => new Map(names.map((name): [string, ServiceHealth] => {
     const ids = new Map([...(instances.get(name) ?? []), ...(byService.get(name) ?? [])].map((id) => [keyOf(id), id.Node]));
-    const checkLists = [...ids].map(([key, Node]) => [key, keyOf({ Node, ServiceID: "" })].flatMap((key) => byInstance.get(key) ?? []));
+    const checkLists = [...ids].map(([key, Node]) =>
+      [key, keyOf({ Node, ServiceID: "" })].flatMap((key) => byInstance.get(key) ?? []));
     const statuses = checkLists.map((checks) => worstStatus(checks.map(checkStatus)));
     return [name, { statuses, hasChecks: checkLists.some((checks) => checks.length > 0), isComplete: instances.has(name) }];
   })), [names, instances, byInstance]);

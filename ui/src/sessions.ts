@@ -50,7 +50,7 @@ export function useSessionEndings(isEnabled: boolean): WatchResult<SessionEnding
   return useWatch(isEnabled ? "/v1/session/ended" : null, "", parseExtension<SessionEnding>);
 }
 
-/** Returns whether the session ended without a lock, so that no holder was affected. The server uses the same rule for its log. */
+/** Returns whether the session ended without a lock. The server uses the same rule for its log. */
 export function isRoutine({ Locks, LocksOmitted, Reason }: SessionEnding): boolean {
   return Locks.length === 0 && !LocksOmitted && Reason !== "key-deleted";
 }

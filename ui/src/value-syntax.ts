@@ -39,7 +39,7 @@ function expectedSyntax({ key, text, previous, isJsonSelected }: Edit): Syntax |
   return isStructuredYaml(previous) ? "YAML" : undefined;
 }
 
-/** Almost any text is valid YAML, for example `Note: closed today`. This also requires several lines, and keys that are no phrases. */
+/** Almost any text is valid YAML, such as `Note: closed`. This also requires several lines, and keys without spaces. */
 function isStructuredYaml(text: string): boolean {
   const isMapping = (value: unknown) => value?.constructor === Object && Object.keys(value).every((key) => !/\s/.test(key));
   try {
@@ -82,7 +82,7 @@ export function firstError(text: string, syntax: Syntax): SyntaxProblem | undefi
 
 type ParseError = { reason: string; offset: number };
 
-/** `JSON.parse` decides what is valid. A second parser finds the position, which browsers omit from some or all of their errors. */
+/** `JSON.parse` decides what is valid. A second parser finds the position, which browsers often omit from their errors. */
 function firstJsonError(text: string): ParseError | undefined {
   const message = jsonError(text);
   if (message === null) return undefined;

@@ -9,8 +9,8 @@ const MANAGEMENT_TOKEN = "c0ffee00-1111-4222-8333-444444444444";
 const ACL = `-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "${MANAGEMENT_TOKEN}" } }`;
 const POLICY = "access?kind=policy&id=00000000-0000-0000-0000-000000000001";
 const VIEWS = [
-  "keys?key=app/a", "keys?key=app/a&history=1", "keys?in=app/&deleted=1", "locks?kind=ended", "services?service=consul", "cluster",
-  "access", POLICY,
+  "keys?key=app/a", "keys?key=app/a&history=1", "keys?in=app/&deleted=1", "locks?kind=ended", "services?service=consul",
+  "cluster", "access", POLICY,
 ];
 
 let browser, servers, page, errors;

@@ -215,7 +215,8 @@ for (const [device, options] of [["desktop", {}], ["phone", PHONE]]) {
     assert.equal(await lineBeside(8995), 8995);
     assert.ok((await page.locator(".line-numbers div").count()) < 100);
 
-    await valueField().evaluate((area) => area.setSelectionRange(area.value.indexOf("key_7001"), area.value.indexOf("key_7001") + 8));
+    await valueField().evaluate((area) =>
+      area.setSelectionRange(area.value.indexOf("key_7001"), area.value.indexOf("key_7001") + 8));
     await page.keyboard.insertText("key_7000");
     await page.keyboard.press("Control+Home");
     await click("Save");

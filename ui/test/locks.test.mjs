@@ -166,7 +166,8 @@ test("a key's page says how its last holder ended, even after the key was delete
 });
 
 /** Returns whether the text of an element extends beyond its cell. */
-const isCut = (locator) => locator.evaluate((element) => element.closest("[role=cell]").scrollWidth > element.closest("[role=cell]").clientWidth);
+const isCut = (locator) =>
+  locator.evaluate((element) => element.closest("[role=cell]").scrollWidth > element.closest("[role=cell]").clientWidth);
 
 for (const [device, options, name] of [
   ["desktop", {}, "patroni-orders-db-eu-central-1a-replica-02.production.internal"],
@@ -209,7 +210,8 @@ for (const [device, options] of [["desktop", {}], ["phone", PHONE]]) {
     }
     const held = (count) => row(`${device} held ${count}.`);
     await open({ kind: "ended" });
-    for (const [count, text] of [[0, "none"], [1, "held/1/0"], [3, "3 locks"], [17, "16+ locks"]]) await held(count).getByText(text).waitFor();
+    for (const [count, text] of [[0, "none"], [1, "held/1/0"], [3, "3 locks"], [17, "16+ locks"]])
+      await held(count).getByText(text).waitFor();
 
     await page.getByRole("checkbox", { name: "Hide routine endings" }).click();
 

@@ -8,11 +8,13 @@ import { Server } from "./server.mjs";
 const HEALTHY_SERVICES = 200;
 let browser, server, page, errors;
 
-const register = (Node, fields) => server.request("PUT", "/v1/catalog/register", JSON.stringify({ Node, Address: "10.0.0.9", ...fields }));
+const register = (Node, fields) =>
+  server.request("PUT", "/v1/catalog/register", JSON.stringify({ Node, Address: "10.0.0.9", ...fields }));
 
 /** Registers an instance with one check for each status. */
 function registerInstance(node, Service, ID, statuses) {
-  const Checks = statuses.map((Status, i) => ({ CheckID: `${ID}-${i}`, Name: `Check ${i}`, ServiceID: ID, Status, Output: `output ${ID}-${i}` }));
+  const Checks = statuses.map((Status, i) =>
+    ({ CheckID: `${ID}-${i}`, Name: `Check ${i}`, ServiceID: ID, Status, Output: `output ${ID}-${i}` }));
   return register(node, { Service: { ID, Service }, Checks });
 }
 
@@ -21,7 +23,8 @@ before(async () => {
   server = await Server.start("alpha");
   for (let i = 0; i < HEALTHY_SERVICES; i++) await registerInstance("host", `app-${i}`, `app-${i}`, ["passing"]);
   const passing = Array(8).fill("passing");
-  for (const [i, status] of ["passing", "warning", "critical"].entries()) await registerInstance("host", "web", `web-${i}`, [...passing, status]);
+  for (const [i, status] of ["passing", "warning", "critical"].entries())
+    await registerInstance("host", "web", `web-${i}`, [...passing, status]);
   await registerInstance("host", "queue", "queue", ["warning"]);
   // This service sorts last, and only the check of its node shows that it is down.
   await register("zombie", { Service: { Service: "zebra" }, Check: { CheckID: "alive", Name: "Alive", Status: "critical" } });
@@ -43,7 +46,8 @@ const open = (query) => page.goto(`${server.base}/ui/services?${new URLSearchPar
 const row = (name) => page.getByRole("row").filter({ has: page.getByRole("link", { name, exact: true }) });
 const choice = (of, name) => page.getByRole("navigation", { name: `Health of ${of}` }).getByRole("link", { name });
 const names = () => page.locator(".row-group .col-name").allTextContents();
-const waitForFirstRows = (...expected) => waitUntil(async () => String((await names()).slice(0, expected.length)) === String(expected));
+const waitForFirstRows = (...expected) =>
+  waitUntil(async () => String((await names()).slice(0, expected.length)) === String(expected));
 const instances = async () => (await page.locator(".instance h2").allTextContents()).map((text) => text.split(" ")[0]);
 
 test("unhealthy services and nodes come first, and the order follows their checks", async () => {

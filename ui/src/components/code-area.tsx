@@ -45,7 +45,9 @@ function LineNumbers({ field, count, markedLine }: NumbersProps): JSX.Element {
   return (
     <div class="line-numbers" aria-hidden="true" style={{ width: `${Math.max(2, String(count).length) + 2}ch` }}>
       {numbers.map((number) => (
-        <div class={number === markedLine ? "marked" : ""} style={{ top: `${PADDING_PX + (number - 1) * linePx - top}px` }}>{number}</div>
+        <div class={number === markedLine ? "marked" : ""} style={{ top: `${PADDING_PX + (number - 1) * linePx - top}px` }}>
+          {number}
+        </div>
       ))}
     </div>
   );

@@ -3,8 +3,8 @@ import type { RefObject } from "preact";
 import { useLayoutEffect, useMemo } from "preact/hooks";
 
 /**
- * Sets `--min-1`, `--min-2` and so on to the minimum widths of the columns, so that no cell is cut while another column has unused
- * space. Columns only grow until `items` changes. They would otherwise move back and forth while the user scrolls.
+ * Sets `--min-1`, `--min-2` and so on to the minimum widths of the columns, so that no cell is cut while another column has
+ * unused space. Columns only grow until `items` changes. They would otherwise move while the user scrolls.
  */
 export function useColumnWidths(container: RefObject<HTMLElement | null>, items: unknown[]): void {
   const widest = useMemo(() => new Map<string, number>(), [items]);
@@ -18,11 +18,15 @@ export function useColumnWidths(container: RefObject<HTMLElement | null>, items:
     table.classList.remove("measuring");
     const columns = [...head.children];
     // A narrow table hides some columns, and gives one a line of its own.
-    const isSharing = (column: Element) => getComputedStyle(column).display !== "none" && getComputedStyle(column).flexBasis !== "100%";
+    const isSharing = (column: Element) =>
+      getComputedStyle(column).display !== "none" && getComputedStyle(column).flexBasis !== "100%";
     const needs = columns.filter(isSharing).map(({ className }) => widest.get(className)!);
     const { paddingLeft, columnGap } = getComputedStyle(head);
-    const limit = widthLimit(needs, head.clientWidth - 1 - 2 * parseFloat(paddingLeft) - (needs.length - 1) * parseFloat(columnGap));
-    columns.forEach(({ className }, i) => table.style.setProperty(`--min-${i + 1}`, `${Math.min(widest.get(className)!, limit)}px`));
+    const spacing = 2 * parseFloat(paddingLeft) + (needs.length - 1) * parseFloat(columnGap);
+    // `clientWidth` may have been rounded up.
+    const limit = widthLimit(needs, head.clientWidth - 1 - spacing);
+    columns.forEach(({ className }, i) =>
+      table.style.setProperty(`--min-${i + 1}`, `${Math.min(widest.get(className)!, limit)}px`));
   });
 }
 

@@ -52,7 +52,8 @@ export function ActionError({ message }: { message?: string }): JSX.Element | nu
   if (!message) return null;
   return (
     <p ref={element} class="action-error" role="alert">
-      <Icon name="warning" /> {isInBanner ? "The request failed. Try again when the server responds." : <ErrorText message={message} />}
+      <Icon name="warning" />{" "}
+      {isInBanner ? "The request failed. Try again when the server responds." : <ErrorText message={message} />}
     </p>
   );
 }

@@ -95,7 +95,8 @@ export function Editor({ name, onName, live, refresh, onDone }: Props): JSX.Elem
           <Conflict base={draft.base} live={live} isNew={onName !== undefined} isBusy={isBusy || validationError !== null}
             onOverwrite={() => syntax.check() && proceed()} onDiscard={() => close(live !== null)} />
         )}
-        <ValueField draft={draft} field={valueField} problem={syntax.problem} onChange={change} isNew={onName !== undefined} onFile={upload} />
+        <ValueField draft={draft} field={valueField} problem={syntax.problem}
+          onChange={change} isNew={onName !== undefined} onFile={upload} />
         {syntax.problem && <SyntaxWarning problem={syntax.problem} field={valueField} isBusy={isBusy} onSave={proceed} />}
         <Field name="Flags" isShort input={(ids) => (
           <input {...ids} inputMode="numeric" value={draft.flags} autocomplete="off" onInput={(event) => change({ flags: event.currentTarget.value.trim() })} />

@@ -153,7 +153,9 @@ function KeyRow({ name, prefix, entry, sessions }: KeyRowProps): JSX.Element {
         {entry && kind && preview(entry.value, kind)}
       </span>
       <span role="cell" class="col-session">
-        {entry?.session && <span title={`Locked by session ${entry.session}`}><Icon name="lock" />{sessionName(entry.session, sessions)}</span>}
+        {entry?.session && <span title={`Locked by session ${entry.session}`}>
+          <Icon name="lock" />{sessionName(entry.session, sessions)}
+        </span>}
       </span>
       <span role="cell" class="col-flags">{entry && entry.flags !== "0" ? entry.flags : ""}</span>
       <span role="cell" class="col-modifyindex">{entry?.modifyIndex}</span>

@@ -31,7 +31,8 @@ const SESSION_COLUMNS = [
   column("Behavior", "behavior"), column("Locks", "count"),
 ];
 const ENDING_COLUMNS = [
-  column("Session", "holder"), column("Node", "node"), column("Reason", "reason"), column("Locks", "locks"), column("Ended", "time"),
+  column("Session", "holder"), column("Node", "node"), column("Reason", "reason"), column("Locks", "locks"),
+  column("Ended", "time"),
 ];
 
 /** Removes the "Expires in" column if the server does not report remaining times. */
@@ -84,7 +85,8 @@ export function LocksView({ query }: { query: Record<string, string> }): JSX.Ele
   const matchingEndings = useMemo(
     () => (endings.data ?? [])
       .filter((ending) => !(routine && isRoutine(ending)))
-      .filter(({ Name, ID, Node, Reason, Locks }) => `${Name} ${ID} ${Node} ${Reason} ${Locks.join(" ")}`.toLowerCase().includes(needle)),
+      .filter(({ Name, ID, Node, Reason, Locks }) =>
+        `${Name} ${ID} ${Node} ${Reason} ${Locks.join(" ")}`.toLowerCase().includes(needle)),
     [endings.data, needle, routine],
   );
   const causeOf = (lock?: Lock) => lock && findDelayCause(lock, endings.data ?? []);
@@ -136,8 +138,10 @@ export function LocksView({ query }: { query: Record<string, string> }): JSX.Ele
               row={(item) => <SessionRow session={item} heldLocks={heldLocks(item.ID)} deadlines={deadlines} />} />
           : <EmptyList title={filter ? "No sessions match the filter" : "No sessions"} isFiltered={sessions.isFiltered}>{!filter && <p>Clients create sessions to acquire locks.</p>}</EmptyList>)}
         {endings.data !== undefined && kind === "ended" && (matchingEndings.length > 0
-          ? <VirtualTable canStack label="Ended sessions" columns={ENDING_COLUMNS} items={matchingEndings} idOf={({ ID, EndIndex }) => `${ID} ${EndIndex}`}
-              rowClass={({ ID }) => (ID === query.session ? "selected" : "")} row={(ending) => <EndingRow ending={ending} routine={routine} />} />
+          ? <VirtualTable canStack label="Ended sessions" columns={ENDING_COLUMNS} items={matchingEndings}
+            idOf={({ ID, EndIndex }) => `${ID} ${EndIndex}`}
+              rowClass={({ ID }) => (ID === query.session ? "selected" : "")}
+                row={(ending) => <EndingRow ending={ending} routine={routine} />} />
           : <NoEndings endings={endings} hasFilter={Boolean(filter || (routine && endings.data?.length))} />)}
       </section>
       {query.session && isLoaded && (

@@ -56,8 +56,10 @@ export function ServicesView({ query }: { query: Query }): JSX.Element {
         <div class="toolbar">
           <h1 class="hidden">Services and nodes</h1>
           <nav class="segments" aria-label="Lists">
-            <a href={viewUrl("services", { health: query.health })} aria-current={kind === "service" ? "page" : undefined}>Services</a>
-            <a href={viewUrl("services", { ...listQuery, kind: "nodes" })} aria-current={kind === "node" ? "page" : undefined}>Nodes</a>
+            <a href={viewUrl("services", { health: query.health })}
+              aria-current={kind === "service" ? "page" : undefined}>Services</a>
+            <a href={viewUrl("services", { ...listQuery, kind: "nodes" })}
+              aria-current={kind === "node" ? "page" : undefined}>Nodes</a>
           </nav>
           {isHealthKnown && <HealthFilter label={`Health of ${kind}s`} query={query} parameter="health" items={matches} />}
           <form class="filter" role="search" onSubmit={(event) => event.preventDefault()}>
@@ -66,18 +68,21 @@ export function ServicesView({ query }: { query: Query }): JSX.Element {
           </form>
         </div>
         {list.data && (rows.length > 0
-          ? <VirtualTable canStack key={`${kind} ${wanted}`} label={kind === "node" ? "Nodes" : "Services"} columns={COLUMNS[kind]}
+          ? <VirtualTable canStack key={`${kind} ${wanted}`} label={kind === "node" ? "Nodes" : "Services"}
+            columns={COLUMNS[kind]}
               items={rows} idOf={({ name }) => name} selected={selected} onView={(rows) => onView(rows.map(({ name }) => name))}
               row={(row) => <ListRow row={row} kind={kind} url={viewUrl("services", { ...listQuery, [kind]: row.name })} />} />
           : <EmptyList title={filter || wanted ? `No ${kind}s match the filter` : `No ${kind}s`} isFiltered={list.isFiltered} />)}
         <p class="footer" aria-live="polite">
           {list.data && formatCount(rows.length, kind)}
-          {kind === "service" && isHealthKnown && (isCounting ? ", counting instances…" : `, ${formatCount(instanceCount, "instance")}`)}
+          {kind === "service" && isHealthKnown &&
+            (isCounting ? ", counting instances…" : `, ${formatCount(instanceCount, "instance")}`)}
         </p>
       </section>
       {selected !== undefined && (kind === "node"
         ? <NodePane key={selected} name={selected} back={back} isFiltered={checks.isFiltered}
-            checks={isHealthKnown ? checks.data!.filter(({ Node }) => Node.toLowerCase() === selected.toLowerCase()) : undefined} />
+            checks={isHealthKnown ? checks.data!.filter(({ Node }) =>
+              Node.toLowerCase() === selected.toLowerCase()) : undefined} />
         : <ServicePane key={selected} name={selected} query={query} back={back} />)}
     </div>
   );
@@ -98,7 +103,8 @@ function useRows(kind: "service" | "node") {
   const all = useMemo(() => {
     const byNode = groupBy(kind === "node" ? (checks.data ?? []) : [], ({ Node }) => Node.toLowerCase());
     const found = kind === "node"
-      ? (nodes.data ?? []).map(({ Node, Address }) => ({ name: Node, tags: [Address], health: healthOf(byNode.get(Node.toLowerCase()) ?? []) }))
+      ? (nodes.data ?? []).map(({ Node, Address }) =>
+        ({ name: Node, tags: [Address], health: healthOf(byNode.get(Node.toLowerCase()) ?? []) }))
       : names.map((name) => ({ name, tags: services.data![name]!, health: health.get(name)! }));
     const toRow = ({ name, tags, health }: (typeof found)[number]): Row =>
       ({ name, tags, health: isHealthKnown ? health : undefined, status: worstStatus(health.statuses) });
@@ -107,7 +113,8 @@ function useRows(kind: "service" | "node") {
   return { all, list, checks, onView, isHealthKnown };
 }
 
-type FilterProps = { label: string; query: Query; /** The query parameter that holds the choice. */ parameter: string; items: { status: Status }[] };
+/** `parameter` names the query parameter that holds the choice. */
+type FilterProps = { label: string; query: Query; parameter: string; items: { status: Status }[] };
 
 function HealthFilter({ label, query, parameter, items }: FilterProps): JSX.Element {
   const current = parseStatus(query[parameter]);
@@ -124,11 +131,12 @@ function HealthFilter({ label, query, parameter, items }: FilterProps): JSX.Elem
 }
 
 /** `unit` names the things that have the statuses. */
-function HealthChips({ health: { statuses, hasChecks }, unit }: { health: ServiceHealth; unit: "check" | "instance" }): JSX.Element {
+function HealthChips({ health, unit }: { health: ServiceHealth; unit: "check" | "instance" }): JSX.Element {
+  const { statuses, hasChecks } = health;
   if (!hasChecks) return <span class="muted">no checks</span>;
   const count = (wanted: Status) => statuses.filter((status) => status === wanted).length;
   const [worst, other] = (["critical", "warning"] as const).filter(count);
-  if (!worst) return <Chip tone="good">{unit === "check" ? `${formatCount(statuses.length, unit)} passing` : "all passing"}</Chip>;
+  if (!worst) return <Chip tone="good">{unit === "check" ? formatCount(statuses.length, unit) : "all"} passing</Chip>;
   return (
     <>
       <Chip tone={TONES[worst]}>{count(worst)} of {statuses.length} {worst}</Chip>
@@ -145,7 +153,9 @@ function ListRow({ row, kind, url }: { row: Row; kind: "service" | "node"; url: 
     <>
       <span role="cell" class="col-name"><a href={url} title={name}>{name}</a></span>
       {kind === "service" && <span role="cell" class="col-instances">{known?.statuses.length.toLocaleString("en")}</span>}
-      <span role="cell" class="col-health">{known && <HealthChips health={known} unit={kind === "node" ? "check" : "instance"} />}</span>
+      <span role="cell" class="col-health">
+        {known && <HealthChips health={known} unit={kind === "node" ? "check" : "instance"} />}
+      </span>
       <span role="cell" class="col-tags">{tags.map((tag) => <Chip>{tag}</Chip>)}</span>
     </>
   );
@@ -155,7 +165,8 @@ function ServicePane({ name, query, back }: { name: string; query: Query; back: 
   const { data, isFiltered, error } = useWatch(`/v1/health/service/${encodeURIComponent(name)}`, "", parseInstances);
   useReportFailure(error);
   const isKnown = !useFailures().some(isUnreachable) && !error;
-  const rated = (isKnown && data ? data : []).map((instance) => ({ instance, status: worstStatus(instance.Checks.map(checkStatus)) }));
+  const rated = (isKnown && data ? data : [])
+    .map((instance) => ({ instance, status: worstStatus(instance.Checks.map(checkStatus)) }));
   const wanted = parseStatus(query.instances);
   const shown = worstFirst(rated, ({ status }) => status).filter(({ status }) => !wanted || status === wanted);
   return (
@@ -183,7 +194,9 @@ function InstanceCard({ instance: { Node, Service, Checks } }: { instance: Insta
       {Checks.length > folded.length && <CheckList checks={Checks.filter((check) => !folded.includes(check))} />}
       {folded.length > 0 && (
         <details>
-          <summary><Chip tone="good">{folded.length} passing</Chip> <span class="muted">{folded.map(checkName).join(", ")}</span></summary>
+          <summary>
+            <Chip tone="good">{folded.length} passing</Chip> <span class="muted">{folded.map(checkName).join(", ")}</span>
+          </summary>
           <CheckList checks={folded} />
         </details>
       )}
