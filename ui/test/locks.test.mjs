@@ -165,9 +165,11 @@ test("a key's page says how its last holder ended, even after the key was delete
   await deleted.waitFor();
 });
 
-/** Returns whether the text of an element extends beyond its cell. */
-const isCut = (locator) =>
-  locator.evaluate((element) => element.closest("[role=cell]").scrollWidth > element.closest("[role=cell]").clientWidth);
+/** Returns whether the cell of an element, or a chip in that cell, clips its text. */
+const isCut = (locator) => locator.evaluate((element) => {
+  const cell = element.closest("[role=cell]");
+  return [cell, ...cell.children].some(({ scrollWidth, clientWidth }) => scrollWidth > clientWidth);
+});
 
 for (const [device, options, name] of [
   ["desktop", {}, "patroni-orders-db-eu-central-1a-replica-02.production.internal"],
