@@ -1,7 +1,7 @@
 //! Startup, shutdown, and cleanup of closed connections.
 
 use std::fs;
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
@@ -35,6 +35,36 @@ fn shutdown_responds_to_blocking_queries() -> Result<()> {
             );
         }
     }
+    Ok(())
+}
+
+/// A client sends its next write just as the server begins to shut down. If the server closed the connection, the client could
+/// not know whether the write was applied.
+#[test]
+fn shutdown_serves_one_more_request_on_an_open_connection() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul closes idle connections at once");
+    }
+    let mut server = Server::start_with(ServerOptions {
+        hcl: "performance { leave_drain_time = \"20m\" }".to_owned(),
+        ..ServerOptions::default()
+    })?;
+    let request = b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nv";
+    let mut stream = server.client().connect()?;
+    stream.write_all(request)?;
+    stream.peek(&mut [0])?;
+
+    server.signal(Signal::TERM)?;
+    wait_until("the listener to close", Duration::from_secs(60), || {
+        Ok(server.client().connect().is_err().then_some(()))
+    })?;
+    stream.write_all(request)?;
+    let mut responses = String::new();
+    stream.read_to_string(&mut responses)?;
+
+    assert_eq!(responses.matches("HTTP/1.1 200 OK").count(), 2, "{responses}");
+    assert_eq!(responses.matches("Connection: close").count(), 1, "{responses}");
+    assert!(server.await_exit()?.success());
     Ok(())
 }
 

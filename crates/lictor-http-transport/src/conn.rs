@@ -4,9 +4,11 @@ use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use hyper::body::{Body as _, Incoming};
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response};
@@ -234,7 +236,7 @@ where
                 return result.inspect_err(|error| tracing::debug!(%error, "HTTP connection closed with an error")).err();
             }
             now = stop => match now {
-                ShutdownStage::Serve => {}
+                ShutdownStage::Serve | ShutdownStage::Announce => {}
                 ShutdownStage::Drain => drain(connection.as_mut()),
                 ShutdownStage::Kill => return None,
             }
@@ -287,6 +289,7 @@ impl<S: Service> hyper::service::Service<Request<Incoming>> for H1Service<S> {
             caller: self.caller.clone(),
             progress: Arc::clone(&self.progress),
             waker: None,
+            is_last: self.server.is_closing.load(Ordering::Relaxed),
         }
     }
 }
@@ -298,6 +301,8 @@ struct H1ResponseFuture<S: Service> {
     /// The waker with which the handler was last polled, kept for reuse. It batches wake-ups from other
     /// threads.
     waker: Option<Arc<BatchedWaker>>,
+    /// Whether the response closes the connection, because the server is shutting down.
+    is_last: bool,
 }
 
 impl<S: Service> Future for H1ResponseFuture<S> {
@@ -313,6 +318,11 @@ impl<S: Service> Future for H1ResponseFuture<S> {
         });
         if let Poll::Ready(response) = &mut response {
             refusals::finish(response, &this.caller);
+            if this.is_last {
+                response
+                    .headers_mut()
+                    .insert(CONNECTION, HeaderValue::from_static("close"));
+            }
             this.progress.finish(S::is_open_ended(response));
         }
         response.map(Ok)

@@ -1,12 +1,13 @@
 //! Accepts connections, and shuts them down.
 //!
 //! There is one task per listener, and one task per connection on one of the [`Workers`]. The [`Transport`] owns
-//! all of them. Shutdown has two stages. In `Drain`, no connections are accepted, and in-flight requests finish. After
-//! a timeout, `Kill` closes the remaining connections.
+//! all of them. Shutdown has three stages. In `Announce`, no connections are accepted, and each HTTP/1 response closes its
+//! connection. In `Drain`, idle connections are closed, and in-flight requests finish. After a timeout, `Kill` closes the rest.
 
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lictor_net::{Connection, Keepalive};
@@ -57,6 +58,8 @@ pub(crate) struct Shared<S> {
     pub(crate) service: Arc<S>,
     pub(crate) limits: Limits,
     pub(crate) metrics: Arc<ConnectionMetrics>,
+    /// Whether the stage is past [`ShutdownStage::Serve`]. Every request reads this, which is cheaper than the channel.
+    pub(crate) is_closing: AtomicBool,
     budget: ConnectionBudget,
 }
 
@@ -64,6 +67,7 @@ pub(crate) struct Shared<S> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ShutdownStage {
     Serve,
+    Announce,
     Drain,
     Kill,
 }
@@ -91,6 +95,7 @@ impl<S: Service> Transport<S> {
                 service,
                 limits,
                 metrics,
+                is_closing: AtomicBool::new(false),
                 budget,
             }),
             conn_limiter: Arc::new(ConnLimiter::new(limits.connections_per_client)),
@@ -146,10 +151,21 @@ impl<S: Service> Transport<S> {
         self.conn_limiter.set_limit(limit);
     }
 
-    /// Stops accepting connections, and closes each open one once its requests have finished.
+    /// Stops accepting connections, and adds `Connection: close` to HTTP/1 responses. Returns once all connections have closed,
+    /// or after `timeout`.
+    ///
+    /// A busy client's connection is idle between a response and the next request. If the server closed it then, that request
+    /// would be lost, and the client could not know whether its write was applied. The header lets the client close it instead.
+    pub async fn announce_shutdown(&self, timeout: Duration) {
+        self.server.is_closing.store(true, Ordering::Relaxed);
+        self.stage.send_replace(ShutdownStage::Announce);
+        self.tasks.close();
+        let _ = tokio::time::timeout(timeout, self.tasks.wait()).await;
+    }
+
+    /// Closes each connection once its requests have finished. Call [`Self::announce_shutdown`] first.
     pub fn drain(&self) {
         self.stage.send_replace(ShutdownStage::Drain);
-        self.tasks.close();
     }
 
     /// Waits for the connections to close after [`Self::drain`], and closes those that outlast `timeout`.

@@ -34,6 +34,9 @@ use crate::request::limits::Limits;
 use crate::routes::agent::metrics::MetricsDumper;
 use crate::routes::{blocking_query, event, route_table};
 
+/// After the listeners have closed, open connections are served for [`Limits::drain_timeout`] divided by this: 250 ms by default.
+const ANNOUNCE_DIVISOR: u32 = 20;
+
 /// The components that the HTTP API is built on.
 pub struct Api {
     /// Handle to the local Lictor node, through which handlers read the replicated state and propose writes.
@@ -164,13 +167,16 @@ impl Handle {
         self.transport.set_connections_per_client(limit);
     }
 
-    /// Shuts down gracefully: stops accepting connections, makes blocking queries return immediately, and
+    /// Shuts down gracefully: stops accepting connections, lets busy clients close theirs, makes blocking queries return, and
     /// waits for all connections to close. Connections still open after [`Limits::drain_timeout`] are closed
     /// forcibly.
     pub async fn shutdown(self) {
+        let api = &self.server.api;
+        self.transport
+            .announce_shutdown(api.limits.drain_timeout / ANNOUNCE_DIVISOR)
+            .await;
         // Set the stopping flag before waking the blocking queries. A query that starts to wait after the
         // wake-up then sees the flag and returns.
-        let api = &self.server.api;
         api.stop();
         self.transport.drain();
         api.node.watches().wake(&[Dirty::All]);
