@@ -142,6 +142,7 @@ impl Catalog {
         let weak = Arc::downgrade(&catalog);
         catalog
             .node
+            .agents()
             .set_dns_lookup_handler(Box::new(move |agent, lookup| {
                 let (catalog, agent) = (weak.upgrade(), agent.map(str::to_owned));
                 Box::pin(async move {
@@ -278,7 +279,7 @@ impl Catalog {
 
     /// Executes a lookup in the local state. `agent` is the node that received the query.
     async fn read(self: &Arc<Self>, lookup: &DnsLookup, agent: &str) -> Result<Found, LookupError> {
-        let staleness_ms = self.node.leader_contact().staleness_ms();
+        let staleness_ms = self.node.reads().leader_contact().staleness_ms();
         let consistency = match lookup.max_stale_ms {
             Some(max_stale_ms) if staleness_ms <= max_stale_ms => Consistency::Stale,
             _ => Consistency::Default,

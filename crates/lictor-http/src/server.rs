@@ -108,7 +108,7 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
     for listener in listeners {
         transport.listen(listener);
     }
-    if let Some(tunnels) = node.take_tunnels() {
+    if let Some(tunnels) = node.agents().take_tunnels() {
         transport.serve_tunnels(tunnels);
     }
     if let Some(access) = &api.options().acl {

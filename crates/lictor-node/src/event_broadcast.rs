@@ -19,7 +19,7 @@ const EVENTS_MAX: usize = 256;
 
 /// Sends and receives best-effort broadcasts, which carry user events to all servers and client agents.
 #[derive(Debug)]
-pub(crate) struct Broadcasts {
+pub struct Broadcasts {
     transport: Arc<Transport>,
     /// Delivers broadcasts from other servers to local subscribers.
     subscribers: broadcast::Sender<Bytes>,
@@ -38,14 +38,14 @@ impl Broadcasts {
 
     /// Sends `body` to all other servers and client agents, which receive it through
     /// [`Self::subscribe_broadcasts`]. Delivery is best effort, and the call does not wait.
-    pub(crate) fn broadcast(&self, body: &Bytes) {
+    pub fn broadcast(&self, body: &Bytes) {
         self.record_event(body.clone());
         self.transport.send_to_all_servers(rpc_kind::BROADCAST, body);
     }
 
     /// Subscribes to future broadcasts from other servers. A client agent receives the broadcasts of all
     /// servers.
-    pub(crate) fn subscribe_broadcasts(&self) -> broadcast::Receiver<Bytes> {
+    pub fn subscribe_broadcasts(&self) -> broadcast::Receiver<Bytes> {
         self.subscribers.subscribe()
     }
 

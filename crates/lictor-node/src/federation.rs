@@ -73,7 +73,7 @@ pub enum FederationRefused {
 
 /// This server's part in a federation.
 #[derive(Debug)]
-pub(crate) struct Federation {
+pub struct Federation {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
     members: Arc<Members>,
@@ -115,8 +115,9 @@ impl Federation {
         })
     }
 
-    /// Enables federation, and starts its tasks. Only the first call has an effect.
-    pub(crate) fn start(self: &Arc<Self>, options: FederationOptions, seeds: impl JoinAddresses + 'static) {
+    /// Lets this server take part in a federation, and joins the datacenters at `seeds`. Call it once, after
+    /// `Node::connect`. Without this call, the server refuses other datacenters. Later calls have no effect.
+    pub fn start(self: &Arc<Self>, options: FederationOptions, seeds: impl JoinAddresses + 'static) {
         if self.address.set(options.address.clone()).is_err() {
             return;
         }
@@ -136,19 +137,19 @@ impl Federation {
         }
     }
 
-    /// Returns the address that other datacenters dial, or `None` if federation is disabled.
-    pub(crate) fn address(&self) -> Option<&str> {
+    /// Returns the address at which other datacenters reach this server, as `host:port`, or `None` if federation is disabled.
+    pub fn address(&self) -> Option<&str> {
         self.address.get().map(String::as_str)
     }
 
     /// Returns the other datacenter with exactly this name, unless all of its servers have left.
-    pub(crate) fn datacenter(self: &Arc<Self>, name: &str) -> Option<Arc<RemoteDatacenter>> {
+    pub fn datacenter(self: &Arc<Self>, name: &str) -> Option<Arc<RemoteDatacenter>> {
         self.current().datacenters.get(name).cloned()
     }
 
-    /// Returns the other datacenters that still have servers, nearest first. Those that have never responded come last, ordered
-    /// by name.
-    pub(crate) fn datacenters(self: &Arc<Self>) -> Vec<Arc<RemoteDatacenter>> {
+    /// Returns the other datacenters that still have servers, nearest first. An unreachable one is sorted by its last known
+    /// round-trip time. Those that have never responded come last, ordered by name.
+    pub fn datacenters(self: &Arc<Self>) -> Vec<Arc<RemoteDatacenter>> {
         let mut datacenters: Vec<_> = self.current().datacenters.values().cloned().collect();
         datacenters.sort_by_cached_key(|datacenter| datacenter.link().round_trip.unwrap_or(Duration::MAX));
         datacenters

@@ -98,7 +98,7 @@ pub enum KeyringChange {
 
 /// Runs keyring operations, and passes the keys on to client agents.
 #[derive(Debug)]
-pub(crate) struct Keyrings {
+pub struct Keyrings {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
 }
@@ -112,14 +112,14 @@ impl Keyrings {
     }
 
     /// Lists the keyring of every server that is not marked as failed, starting with this server.
-    pub(crate) async fn cluster_keys(&self) -> Vec<KeyringResponse> {
+    pub async fn cluster_keys(&self) -> Vec<KeyringResponse> {
         self.fan_out_keyring_op(Operation::List(true)).await
     }
 
     /// Applies `change` on every server that is not marked as failed. Returns each server's result, starting
     /// with this server. The change is not atomic: a server that rejects it or is unreachable keeps its old
     /// keyring.
-    pub(crate) async fn change_cluster_keys(&self, change: KeyringChange) -> Vec<KeyringResponse> {
+    pub async fn change_cluster_keys(&self, change: KeyringChange) -> Vec<KeyringResponse> {
         let operation = match change {
             KeyringChange::Install(key) => Operation::Install(key.into()),
             KeyringChange::MakePrimary(key) => Operation::MakePrimary(key.into()),

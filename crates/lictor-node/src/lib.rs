@@ -24,7 +24,7 @@
 //!    `lock_queue`, `state_hash_check`, `snapshot`, `membership`, `federation`, `acl_replication`, `keyring`,
 //!    `event_broadcast`, `client_agent`.
 //! 4. `subsystem_wiring` connects the subjects, and `pipeline`, `peer_handler` and `metrics_export` call them.
-//! 5. `node` is the public facade, and `sim_node` runs it without threads for the simulator.
+//! 5. `node` starts the subjects and gives access to them, and `sim_node` runs it without threads for the simulator.
 
 mod acl_replication;
 mod busy_poll;
@@ -62,12 +62,13 @@ pub use client_agent::destination::Destination;
 pub use client_agent::enrollment::EnrollmentOptions;
 pub use client_agent::server_connection::UpstreamError;
 pub use client_agent::server_side::{
-    AgentAuthorizer, AgentDenied, DnsLookupHandler, NodeAuthorizer, Tunnel, TunnelPeer,
+    AgentAuthorizer, AgentDenied, AgentService, DnsLookupHandler, NodeAuthorizer, Tunnel, TunnelPeer,
 };
+pub use event_broadcast::Broadcasts;
 pub use federation::operator::WanMember;
 pub use federation::remote_datacenter::{NO_PATH_MESSAGE, RemoteDatacenter, UNREACHABLE_MESSAGE};
-pub use federation::{FederationOptions, FederationRefused};
-pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus};
+pub use federation::{Federation, FederationOptions, FederationRefused};
+pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus, Keyrings};
 pub use lictor_core::{
     AclCheckInputs, AttemptEnd, AutopilotConfig, BootstrapStore, CheckpointError, CheckpointStore,
     ClusterHealth, ClusterMembership, DatacenterLink, DiskUsage, JoinSettings, LinkStatus, ProposeError,
@@ -76,8 +77,10 @@ pub use lictor_core::{
 pub use lictor_peer::{ConnectionBudget, ConnectionClass, ConnectionSlot, RawStream};
 pub use lictor_raft::DiskStatus;
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};
+pub use lock_queue::LockQueues;
 pub use lock_queue::lock_attempt::{LockAttempt, LockRequest};
 pub use member_settings::MemberReport;
+pub use membership::Members;
 pub use membership::add_member::{AddMemberError, NewMember};
 pub use membership::discovery::BootstrapError;
 pub use membership::join_addresses::JoinAddresses;
@@ -92,18 +95,19 @@ pub use pipeline::mem_checkpoint::MemCheckpoint;
 pub use pipeline::{InitialState, StartError};
 pub use published_state::lag::LagSignal;
 pub use published_state::rebuild_request::RebuildReason;
-pub use published_state::{RPC_HOLD_TIMEOUT, Status, hold_timeout, with_hold_timeout};
-pub use read::{Consistency, ReadError, ReadMeta};
-pub use session::RenewalAuthorizer;
-pub use session::endings::{describe_ending, ending_locks, ending_reason};
+pub use published_state::{RPC_HOLD_TIMEOUT, Replica, Status, hold_timeout, with_hold_timeout};
+pub use read::{Consistency, ReadError, ReadMeta, Reads};
+pub use session::endings::{SessionEndings, describe_ending, ending_locks, ending_reason};
 pub use session::remaining_ttl::TTL_QUERY_MAX;
+pub use session::{RenewalAuthorizer, Sessions};
 pub use sim_node::{SimMember, SimNode};
-pub use snapshot::backup_log_stream::{LogTail, LogUnavailable};
-pub use snapshot::restore::RestoreAuthorizer;
+pub use snapshot::backup_log_stream::{LogTail, LogTails, LogUnavailable};
+pub use snapshot::restore::{RestoreAuthorizer, Restorer};
 pub use snapshot::restore_error::RestoreError;
 pub use snapshot::staging_dir::SnapshotUpload;
-pub use state_hash_check::ConsistencyReport;
+pub use state_hash_check::{ConsistencyChecker, ConsistencyReport};
 pub use transport::peer_transport::PeerTransport;
 pub use value_repair::scrub::ScrubSettings;
 pub use write::Precondition;
 pub use write::identity::{OutgoingWrite, RequestWrite, WriteIdentity};
+pub use write::state_quota::StateQuota;

@@ -22,7 +22,7 @@ use crate::write::Proposer;
 /// Tracks this server's open HTTP requests that wait for a lock. On the leader, also processes the other
 /// servers' reports about their waiting requests.
 #[derive(Debug)]
-pub(crate) struct LockQueues {
+pub struct LockQueues {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
     reads: Arc<Reads>,

@@ -43,8 +43,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1250);
 const PENDING_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Changes and monitors the set of servers in the cluster.
+///
+/// A method with a [`Precondition`] fails with [`ProposeError::Refused`] if the condition stops holding while the method waits
+/// for a leader.
 #[derive(Debug)]
-pub(crate) struct Members {
+pub struct Members {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
     proposer: Arc<Proposer>,
@@ -52,8 +55,8 @@ pub(crate) struct Members {
     /// Locally configured autopilot settings. Replicated settings take precedence.
     autopilot: ArcSwap<AutopilotConfig>,
     /// The configured failure timeout, if any.
-    pub(crate) configured_failure_timeout: OnceLock<Duration>,
-    pub(crate) reconnect_timeout: OnceLock<Duration>,
+    configured_failure_timeout: OnceLock<Duration>,
+    reconnect_timeout: OnceLock<Duration>,
     /// Whether this server has finished leaving. It may never apply its own removal.
     has_left: AtomicBool,
 }
@@ -121,6 +124,32 @@ impl Members {
         }
     }
 
+    /// Removes a member from the cluster and its node from the catalog, forwarding to the leader if
+    /// necessary. The server does not rejoin by itself, also if it had left already.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::Refused`] with the remedy if the remaining voters would have no quorum, and otherwise
+    /// the errors of a proposal.
+    pub async fn remove_member(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        id: RaftId,
+    ) -> Result<(), ProposeError> {
+        self.request_removal(precondition, id, RemovalKind::Operator)
+            .await
+    }
+
+    /// Like [`Self::remove_member`], but has no effect on a server that responds to the leader.
+    pub async fn force_leave(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        id: RaftId,
+    ) -> Result<(), ProposeError> {
+        self.request_removal(precondition, id, RemovalKind::ForceLeave)
+            .await
+    }
+
     /// Has the leader remove the member `id`, or check whether it could.
     pub(crate) async fn request_removal(
         &self,
@@ -144,7 +173,11 @@ impl Members {
     }
 
     /// Checks that the cluster would accept this server's leave.
-    pub(crate) async fn check_leave(&self) -> Result<(), ProposeError> {
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::remove_member`].
+    pub async fn check_leave(&self) -> Result<(), ProposeError> {
         if !self.has_place() || !self.replica.membership().is_voter(self.replica.me) {
             return Ok(());
         }
@@ -173,7 +206,7 @@ impl Members {
 
     /// Returns the names of the servers in the catalog that are not members, because they were replaced or
     /// were restored from a snapshot.
-    pub(crate) fn former_servers(&self) -> Vec<String> {
+    pub fn former_servers(&self) -> Vec<String> {
         former_servers(&self.replica.view(), &self.replica.membership())
             .map(|node| node.node.clone())
             .collect()
@@ -192,7 +225,7 @@ impl Members {
 
     /// Returns the effective autopilot settings: the replicated ones if set, otherwise the local
     /// configuration.
-    pub(crate) fn autopilot_config(&self) -> Arc<AutopilotConfig> {
+    pub fn autopilot_config(&self) -> Arc<AutopilotConfig> {
         match self.replica.membership().autopilot() {
             Some(row) => Arc::new(row.into()),
             None => self.autopilot.load_full(),
@@ -201,8 +234,20 @@ impl Members {
 
     /// Sets this server's local autopilot settings. They apply until [`Self::set_autopilot`] stores
     /// cluster-wide settings.
-    pub(crate) fn configure_autopilot(&self, config: AutopilotConfig) {
+    pub fn configure_autopilot(&self, config: AutopilotConfig) {
         self.autopilot.store(Arc::new(config));
+    }
+
+    /// Sets the silence after which this server, as leader, declares a member failed. Values below the default have no
+    /// effect. Call it once, before the server starts.
+    pub fn set_failure_timeout(&self, timeout: Duration) {
+        self.configured_failure_timeout.get_or_init(|| timeout);
+    }
+
+    /// Sets the time after a client agent's failure at which this server, as leader, deregisters it. Zero selects the
+    /// default. Call it once, before the server starts.
+    pub fn set_reconnect_timeout(&self, timeout: Duration) {
+        self.reconnect_timeout.get_or_init(|| timeout);
     }
 
     /// Spawns a task that collects the input for an autopilot run. Does nothing if the server has no peer
@@ -308,7 +353,7 @@ impl Members {
 
     /// Starts a leadership transfer and returns immediately. The target is the server in `to`, or the most
     /// up-to-date voter if `to` is `None`. Does nothing if this server is not the leader.
-    pub(crate) fn transfer_leadership(&self, to: Option<RaftId>) {
+    pub fn transfer_leadership(&self, to: Option<RaftId>) {
         self.replica.notify(Event::TransferLeadership(to));
     }
 

@@ -1,6 +1,5 @@
-//! The [`Node`] facade: the public API of a server or client agent. It starts and stops the node, and
-//! delegates all other calls to the subsystems. The submodules hold the calls for operators and for client
-//! agents.
+//! [`Node`], the handle of a server or client agent. It starts and stops the node, and gives access to the subsystems. Its
+//! other methods mostly span several subsystems, or differ between a server and a client agent.
 
 mod acl_replication;
 mod client_agent;
@@ -14,13 +13,12 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use bytes::Bytes;
 use lictor_core::{
     AclConfig, BootstrapStore, CheckpointStore, Event, JoinSettings, ProposeError, Role, deregister_command,
 };
 use lictor_peer::Peers;
-use lictor_proto::v1::{BootstrapRecord, SessionRow};
-use lictor_proto::{Command, RaftId, SessionId};
+use lictor_proto::v1::BootstrapRecord;
+use lictor_proto::{Command, RaftId};
 use lictor_raft::{Config, LogStore, MemLog};
 use lictor_state::Outcome;
 use lictor_watch::Registry;
@@ -29,10 +27,15 @@ use uuid::Uuid;
 
 use crate::client_agent::heartbeat_relay::run_heartbeat_batches;
 use crate::client_agent::server_connection::Upstream;
+use crate::client_agent::server_side::AgentService;
 use crate::clock::Clock;
-use crate::lock_queue::lock_attempt::{LockAttempt, LockRequest};
+use crate::event_broadcast::Broadcasts;
+use crate::federation::Federation;
+use crate::keyring::Keyrings;
+use crate::lock_queue::LockQueues;
 use crate::lock_queue::waiter_report::run_waiter_reporter;
 use crate::member_settings::run_acl_mismatch_checks;
+use crate::membership::Members;
 use crate::membership::discovery::{BootstrapError, run_discovery};
 use crate::membership::join_addresses::JoinAddresses;
 use crate::membership::quorum::run_quorum_checks;
@@ -41,13 +44,15 @@ use crate::peer_handler::PeerHandler;
 use crate::pipeline::mem_checkpoint::MemCheckpoint;
 use crate::pipeline::{InitialState, Pipeline, StageBacklogs, StartError};
 use crate::published_state::Replica;
-use crate::session::RenewalAuthorizer;
+use crate::session::Sessions;
 use crate::session::endings::run_ending_merges;
-use crate::state_hash_check::run_consistency_checks;
+use crate::snapshot::restore::Restorer;
+use crate::state_hash_check::{ConsistencyChecker, run_consistency_checks};
 use crate::subsystem_wiring::Subsystems;
 use crate::value_repair::scrub::{ScrubSettings, run_scrubber};
 use crate::write::Precondition;
 use crate::write::pending_proposals::ResultDetail;
+use crate::write::state_quota::StateQuota;
 
 pub use self::reader::NodeReader;
 
@@ -274,7 +279,60 @@ impl Node {
     }
 }
 
-/// Writes, sessions, locks and broadcasts.
+/// The subsystems that have effects. [`NodeReader`] must not return them.
+impl Node {
+    /// Returns the subsystem that renews sessions.
+    pub fn sessions(&self) -> &Sessions {
+        &self.subsystems().sessions
+    }
+
+    /// Returns the subsystem in which requests wait for locks.
+    pub fn lock_queues(&self) -> &Arc<LockQueues> {
+        &self.subsystems().lock_queues
+    }
+
+    /// Returns the limits on the size of the state.
+    pub fn quota(&self) -> &StateQuota {
+        &self.subsystems().proposer.quota
+    }
+
+    /// Returns the subsystem that carries user events.
+    pub fn broadcasts(&self) -> &Broadcasts {
+        &self.subsystems().broadcasts
+    }
+
+    /// Returns the subsystem that changes the set of servers, the leader and the autopilot settings.
+    pub fn members(&self) -> &Members {
+        &self.subsystems().members
+    }
+
+    /// Returns the subsystem with which a server supports client agents.
+    pub fn agents(&self) -> &AgentService {
+        &self.subsystems().agents
+    }
+
+    /// Returns the subsystem that connects this datacenter with others.
+    pub fn federation(&self) -> &Arc<Federation> {
+        &self.subsystems().federation
+    }
+
+    /// Returns the subsystem that changes the cluster keys.
+    pub fn keyrings(&self) -> &Keyrings {
+        &self.subsystems().keyrings
+    }
+
+    /// Returns the subsystem that restores snapshots.
+    pub fn restorer(&self) -> &Arc<Restorer> {
+        &self.subsystems().restorer
+    }
+
+    /// Returns the subsystem that compares the state hashes of the servers.
+    pub fn consistency_checker(&self) -> &ConsistencyChecker {
+        &self.subsystems().consistency
+    }
+}
+
+/// Writes.
 impl Node {
     /// Proposes a command, forwarding it to the leader if necessary, and waits until it is committed and
     /// applied on this server. The leader first checks lock-delays. Cancelling the future does not cancel a
@@ -325,18 +383,6 @@ impl Node {
         self.propose_if(None, command, true).await
     }
 
-    /// Sets the limit on the state's memory that this server enforces while it is the leader. `None` means no
-    /// limit.
-    pub fn set_state_quota(&self, limit_bytes: Option<u64>) {
-        self.subsystems().proposer.quota.set_limit(limit_bytes);
-    }
-
-    /// Sets the limit on the total length of the values on disk that this server enforces while it is the leader.
-    /// `None` means no limit.
-    pub fn set_value_quota(&self, limit_bytes: Option<u64>) {
-        self.subsystems().proposer.quota.set_value_limit(limit_bytes);
-    }
-
     /// Sets the minimum session TTL. While this server is the leader, it replicates the value to all servers
     /// before it creates the next session.
     pub fn set_session_ttl_min(&self, min_ttl: Duration) {
@@ -347,61 +393,6 @@ impl Node {
     /// starts.
     pub fn set_tombstone_ttl(&self, ttl: Duration) {
         self.replica().timers.set_tombstone_ttl(ttl);
-    }
-
-    /// Renews a session, forwarding to the leader if necessary. Returns `None` if the session does not exist.
-    /// Renewals are not written to the Raft log.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ProposeError::NoLeader`] if no leader confirms the renewal. For a session that is already
-    /// expiring, returns [`ProposeError::Storage`] if the disk is full, and [`ProposeError::OutcomeUnknown`]
-    /// if the expiry is not applied before the timeout.
-    pub async fn renew_session(&self, id: SessionId) -> Result<Option<Arc<SessionRow>>, ProposeError> {
-        self.subsystems().sessions.renew_session(id, None).await
-    }
-
-    /// Renews a session like [`Self::renew_session`], if the leader's [`RenewalAuthorizer`] accepts the ACL
-    /// token with this secret.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ProposeError::Refused`] if it does not, and otherwise the errors of [`Self::renew_session`].
-    pub async fn renew_session_with_token(
-        &self,
-        token: &str,
-        id: SessionId,
-    ) -> Result<Option<Arc<SessionRow>>, ProposeError> {
-        self.subsystems().sessions.renew_session(id, Some(token)).await
-    }
-
-    /// Installs the ACL check for [`Self::renew_session_with_token`]. Only the first call has an effect.
-    pub fn set_renewal_authorizer(&self, authorizer: RenewalAuthorizer) {
-        self.subsystems().sessions.set_authorizer(authorizer);
-    }
-
-    /// Acquires a lock or joins its queue. The queue entry is kept as long as the returned [`LockAttempt`]
-    /// exists. Cancelling this future also gives up the entry.
-    pub async fn acquire_or_wait(&self, lock_request: LockRequest) -> Result<LockAttempt, ProposeError> {
-        self.acquire_or_wait_if(None, lock_request).await
-    }
-
-    /// Acquires a lock or joins its queue like [`Self::acquire_or_wait`].
-    pub async fn acquire_or_wait_if(
-        &self,
-        precondition: Option<Box<Precondition<'static>>>,
-        lock_request: LockRequest,
-    ) -> Result<LockAttempt, ProposeError> {
-        self.subsystems()
-            .lock_queues
-            .acquire_or_wait(precondition, lock_request)
-            .await
-    }
-
-    /// Sends `body` to all other servers and client agents, which receive it through
-    /// [`NodeReader::subscribe_broadcasts`]. Delivery is best effort, and the call does not wait.
-    pub fn broadcast(&self, body: &Bytes) {
-        self.subsystems().broadcasts.broadcast(body);
     }
 
     /// Records that the backup log can restore the state up to this Unix time in milliseconds, for a metric on every
@@ -450,9 +441,9 @@ mod tests {
         let config = node.autopilot_config();
 
         let (removal, transfer, autopilot, revoked, allowed, ()) = tokio::join!(
-            node.remove_member(Some(&|| false), RaftId(2)),
-            node.request_leadership_transfer(Some(&|| false), None),
-            node.set_autopilot(Some(&|| false), &config, None),
+            node.members().remove_member(Some(&|| false), RaftId(2)),
+            node.members().request_leadership_transfer(Some(&|| false), None),
+            node.members().set_autopilot(Some(&|| false), &config, None),
             node.propose_if(Some(&|| false), deregister_command("a"), false),
             node.propose_if(Some(&|| true), deregister_command("b"), false),
             start_late,

@@ -79,8 +79,10 @@ pub struct Status {
 }
 
 /// This node's replica of the state machine, with its Raft status. Any thread may read it.
+///
+/// HTTP handlers reach this type without a permit, so its public methods must have no effects.
 #[derive(Debug)]
-pub(crate) struct Replica {
+pub struct Replica {
     pub(crate) identity: Identity,
     /// Raft ID of this server.
     pub(crate) me: RaftId,
@@ -190,8 +192,13 @@ impl Replica {
     }
 
     /// Returns the latest applied state: a consistent, immutable view that later writes do not affect.
-    pub(crate) fn view(&self) -> arc_swap::Guard<Arc<State>> {
+    pub fn view(&self) -> arc_swap::Guard<Arc<State>> {
         self.view.load()
+    }
+
+    /// Returns the index of the last log entry that is visible to readers on this server.
+    pub fn applied_index(&self) -> LogIndex {
+        self.raft_status.applied_index()
     }
 
     /// On a server, returns the name of the primary datacenter if its ACLs have not been replicated into `state` yet. All
@@ -240,7 +247,7 @@ impl Replica {
 
     /// Returns the membership as of the last applied change. It is empty until this server is part of a
     /// cluster.
-    pub(crate) fn membership(&self) -> Arc<ClusterMembership> {
+    pub fn membership(&self) -> Arc<ClusterMembership> {
         self.membership.load_full()
     }
 
@@ -254,7 +261,7 @@ impl Replica {
 
     /// Returns whether this server has applied its own removal from the cluster. A removed server receives no
     /// more messages from the leader.
-    pub(crate) fn was_removed(&self) -> bool {
+    pub fn was_removed(&self) -> bool {
         let membership = self.membership.load();
         let members = membership.members();
         // A joining server that has not received the state yet has no voters, and does not count as removed.
@@ -273,7 +280,7 @@ impl Replica {
     }
 
     /// Returns the current leader, if this server knows one.
-    pub(crate) fn leader(&self) -> Option<RaftId> {
+    pub fn leader(&self) -> Option<RaftId> {
         match self.raft_status.role() {
             Role::Leader => Some(self.me),
             Role::Follower(leader) => Some(leader),
@@ -282,7 +289,7 @@ impl Replica {
     }
 
     /// Waits until [`Self::leader`] differs from `known`.
-    pub(crate) async fn leader_changed(&self, known: Option<RaftId>) {
+    pub async fn leader_changed(&self, known: Option<RaftId>) {
         let mut roles = self.raft_status.subscribe_role();
         // `wait_for` would hold the role's read lock while `leader` takes it again. If the Raft thread began to set the role
         // in between, both would wait forever. The wait fails only if the sender was dropped together with the `Node`.
@@ -299,7 +306,7 @@ impl Replica {
     }
 
     /// Returns the current Raft status of this server.
-    pub(crate) fn status(&self) -> Status {
+    pub fn status(&self) -> Status {
         let membership = self.membership.load();
         let address = |id: RaftId| membership.address(id);
         Status {

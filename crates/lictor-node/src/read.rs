@@ -81,8 +81,10 @@ const LINEARIZABLE: ReadMeta = ReadMeta {
 };
 
 /// Decides when the locally applied state is recent enough to serve a read.
+///
+/// HTTP handlers reach this type without a permit, so its public methods must have no effects.
 #[derive(Debug)]
-pub(crate) struct Reads {
+pub struct Reads {
     replica: Arc<Replica>,
     pub(crate) waiters: ReadIndexWaiters,
 }
@@ -130,7 +132,7 @@ impl Reads {
 
     /// Returns the read metadata if the locally applied state already satisfies `consistency`, which is the
     /// usual case on a leader. Returns `None` if the caller must use [`Self::read`].
-    pub(crate) fn try_read(&self, consistency: Consistency) -> Option<ReadMeta> {
+    pub fn try_read(&self, consistency: Consistency) -> Option<ReadMeta> {
         let raft_status = &self.replica.raft_status;
         if raft_status.has_diverged() {
             return None;
@@ -147,7 +149,7 @@ impl Reads {
     }
 
     /// Returns whether a leader is known and the time since the last contact with it, without waiting.
-    pub(crate) fn leader_contact(&self) -> ReadMeta {
+    pub fn leader_contact(&self) -> ReadMeta {
         let raft_status = &self.replica.raft_status;
         let (known_leader, last_contact_ms) = match raft_status.role() {
             Role::Leader => (true, 0),
@@ -160,9 +162,13 @@ impl Reads {
         }
     }
 
-    /// Waits until the locally applied state satisfies `consistency`. Call [`Replica::view`] afterwards to
-    /// read it.
-    pub(crate) async fn read(&self, consistency: Consistency) -> Result<ReadMeta, ReadError> {
+    /// Waits until the locally applied state satisfies `consistency`. Call [`Replica::view`] afterwards to read it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ReadError::NoLeader`] if the wait exceeds the RPC hold timeout, and [`ReadError::Stopping`]
+    /// during shutdown. Returns [`ReadError::Diverged`] if this server's log has diverged.
+    pub async fn read(&self, consistency: Consistency) -> Result<ReadMeta, ReadError> {
         if let Some(meta) = self.try_read(consistency) {
             return Ok(meta);
         }

@@ -45,7 +45,7 @@ impl fmt::Debug for AuthorizerSlot {
 
 /// Gives requests access to the leader's session timers.
 #[derive(Debug)]
-pub(crate) struct Sessions {
+pub struct Sessions {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
     reads: Arc<Reads>,
@@ -63,14 +63,21 @@ impl Sessions {
     }
 
     /// Installs the ACL check for renewals. Only the first call has an effect.
-    pub(crate) fn set_authorizer(&self, authorizer: RenewalAuthorizer) {
+    pub fn set_authorizer(&self, authorizer: RenewalAuthorizer) {
         // Ignore the result: the HTTP server is the only caller and sets the authorizer once.
         let _ = self.authorizer.0.set(authorizer);
     }
 
     /// Renews a session, forwarding to the leader if necessary. Returns `None` if the session does not exist.
-    /// The leader authorizes `token`, the secret of an ACL token, if one is given.
-    pub(crate) async fn renew_session(&self, id: SessionId, token: Option<&str>) -> RenewResult {
+    /// Renewals are not written to the Raft log.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::Refused`] if the leader's [`RenewalAuthorizer`] rejects `token`, the secret of an ACL token.
+    /// Returns [`ProposeError::NoLeader`] if no leader confirms the renewal. For a session that is already
+    /// expiring, returns [`ProposeError::Storage`] if the disk is full, and [`ProposeError::OutcomeUnknown`]
+    /// if the expiry is not applied before the timeout.
+    pub async fn renew_session(&self, id: SessionId, token: Option<&str>) -> RenewResult {
         let renewed = self.transport.retry_on_leader(|leader, deadline| async move {
             match leader {
                 None => self.renew_local(id, token).await,
@@ -135,9 +142,10 @@ impl Sessions {
         Ok(())
     }
 
-    /// Waits until this server has applied the release of all locks of a destroyed session. Returns `false` if
-    /// it applies no entry for [`RPC_HOLD_TIMEOUT`], or if the state is replaced, which may revive the session.
-    pub(crate) async fn wait_for_lock_release(&self, id: SessionId) -> bool {
+    /// Waits until this server has applied the release of all locks of a destroyed session, which takes several Raft log entries
+    /// if there are many. Returns `false` if it applies no entry for [`RPC_HOLD_TIMEOUT`], or if the state is replaced, which may
+    /// revive the session.
+    pub async fn wait_for_lock_release(&self, id: SessionId) -> bool {
         let replaced_at = self.replica.view().replaced_at();
         loop {
             let next = {

@@ -152,7 +152,7 @@ pub(crate) async fn run_consistency_checks(weak: Weak<ConsistencyChecker>) {
 
 /// Runs consistency checks on the leader. If this server fails a check, requests its rebuild.
 #[derive(Debug)]
-pub(crate) struct ConsistencyChecker {
+pub struct ConsistencyChecker {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
     proposer: Arc<Proposer>,
@@ -214,10 +214,15 @@ impl ConsistencyChecker {
         }
     }
 
-    /// Runs a consistency check, which compares the state hashes of all servers. A server whose hash differs
-    /// from that of a quorum of voters is notified, and is then rebuilt.
-    /// The leader also runs the check automatically, at most once a minute.
-    pub(crate) async fn check_consistency(&self) -> Result<ConsistencyReport, ProposeError> {
+    /// Runs a consistency check, which compares the state hashes of all servers. A server whose hash differs from that of a
+    /// quorum of voters is asked to replace its state machine with the replica of another server. The leader also runs the
+    /// check automatically, at most once a minute.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::NoLeader`] if this server is not the leader, [`ProposeError::Overloaded`] if
+    /// it is still computing an earlier hash, and otherwise the errors of a proposal.
+    pub async fn check_consistency(&self) -> Result<ConsistencyReport, ProposeError> {
         if !self.replica.raft_status.is_serving() {
             return Err(ProposeError::NoLeader);
         }

@@ -117,8 +117,7 @@ impl Proposer {
         self.send(write).await
     }
 
-    /// If the current HTTP request is a retry, returns the outcome that the leader remembers for its earlier attempt. Returns
-    /// `None` if there is none, or if this attempt has already proposed a command.
+    /// Implements `NodeReader::remembered_outcome`.
     pub(crate) async fn remembered_outcome(&self) -> Option<Outcome> {
         let request = RequestWrite::take()?;
         let write = Write {
@@ -321,8 +320,7 @@ impl Proposer {
         })
     }
 
-    /// Sets the minimum session TTL. While this server is the leader, it replicates the value to all servers
-    /// before it creates the next session.
+    /// Implements `Node::set_session_ttl_min`.
     pub(crate) fn set_session_ttl_min(&self, min_ttl: Duration) {
         *self.session_ttl_min.lock() = min_ttl;
     }

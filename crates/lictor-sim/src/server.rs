@@ -209,7 +209,7 @@ pub(crate) struct Process {
 /// Configures autopilot and enables ACLs on server `id`. Its wall clock is the true time since the start of the run.
 fn configure(sim_node: &mut SimNode<RecordingLog<MemLog>, SimCheckpoint>, id: u64, context: &SimContext<'_>) {
     let epoch = context.epoch;
-    sim_node.node().configure_autopilot(AutopilotConfig {
+    sim_node.node().members().configure_autopilot(AutopilotConfig {
         server_stabilization_time: STABILIZATION_TIME,
         max_trailing_logs: context.max_trailing_logs,
         ..AutopilotConfig::default()
@@ -631,7 +631,7 @@ impl Process {
     pub(crate) fn remove_member(&mut self, id: u64) {
         let node = self.sim_node.node().clone();
         self.tasks.add(Box::pin(async move {
-            let _ = node.remove_member(None, RaftId(id)).await;
+            let _ = node.members().remove_member(None, RaftId(id)).await;
         }));
     }
 

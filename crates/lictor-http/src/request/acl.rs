@@ -103,22 +103,23 @@ impl Acl {
         if let Some(resolver) = &resolver {
             // Use a weak reference to avoid a cycle: the resolver holds the node.
             let resolver = Arc::downgrade(resolver);
-            node.set_agent_authorizer(Box::new(move |secret, command| {
-                let resolver = resolver
-                    .upgrade()
-                    .ok_or_else(|| AgentDenied("server is shutting down".to_owned()))?;
-                let authz = RequestAuthorizer(Some(AuthzState::new(
-                    &resolver,
-                    secret.to_owned().into(),
-                    Access::Write,
-                )));
-                authz
-                    .authorize_registration(command)
-                    .map_err(|error| AgentDenied(error.into_text()))
-            }));
+            node.agents()
+                .set_agent_authorizer(Box::new(move |secret, command| {
+                    let resolver = resolver
+                        .upgrade()
+                        .ok_or_else(|| AgentDenied("server is shutting down".to_owned()))?;
+                    let authz = RequestAuthorizer(Some(AuthzState::new(
+                        &resolver,
+                        secret.to_owned().into(),
+                        Access::Write,
+                    )));
+                    authz
+                        .authorize_registration(command)
+                        .map_err(|error| AgentDenied(error.into_text()))
+                }));
         }
         let weak = resolver.as_ref().map(Arc::downgrade);
-        node.set_restore_authorizer(Box::new(move |secret| {
+        node.restorer().set_authorizer(Box::new(move |secret| {
             let Some(weak) = &weak else { return true };
             weak.upgrade().is_some_and(|resolver| {
                 let authz = AuthzState::new(&resolver, secret.to_owned().into(), Access::Write);
@@ -128,7 +129,7 @@ impl Acl {
             })
         }));
         let weak = resolver.as_ref().map(Arc::downgrade);
-        node.set_renewal_authorizer(Box::new(move |secret, session| {
+        node.sessions().set_authorizer(Box::new(move |secret, session| {
             let Some(weak) = &weak else { return Ok(()) };
             let resolver = weak
                 .upgrade()
@@ -141,7 +142,8 @@ impl Acl {
             };
             checked.map_err(ApiError::into_text)
         }));
-        node.set_node_authorizer(node_authorizer(resolver.as_ref()));
+        node.agents()
+            .set_node_authorizer(node_authorizer(resolver.as_ref()));
         if let Some(resolver) = &resolver {
             node.start_acl_replication(replication_hooks(resolver, agent_tokens));
         }
@@ -338,7 +340,7 @@ impl AuthzState {
         let node = self.resolver.node();
         if node.is_client() {
             self.fetch().await;
-        } else if node.try_read(Consistency::Default).is_none() {
+        } else if node.reads().try_read(Consistency::Default).is_none() {
             node.read(Consistency::Default).await?;
             *self.synced_at.lock() = Some(Instant::now());
         }

@@ -85,7 +85,8 @@ impl ApiState {
     ) -> io::Result<Self> {
         let acl = Acl::new(&node, agent.tokens(), options.acl.clone());
         agent.set_alias_authorizer(acl.alias_authorizer());
-        node.set_has_request_limits(options.request_limits.limits_server());
+        node.agents()
+            .set_has_request_limits(options.request_limits.limits_server());
         let writer_pool = WriterPool::start(Some(lictor_node::NodeReader::clone(&node)))?;
         Ok(Self {
             node: GuardedNode::new(node),
@@ -181,7 +182,7 @@ impl ApiState {
     /// Returns the time for which requests may keep waiting here without further contact with a leader. It is
     /// zero once the leader is considered lost.
     pub(crate) fn time_until_leader_lost(&self) -> Duration {
-        let silence = Duration::from_millis(self.node.leader_contact().last_contact_ms);
+        let silence = Duration::from_millis(self.node.reads().leader_contact().last_contact_ms);
         RPC_HOLD_TIMEOUT.saturating_sub(silence)
     }
 

@@ -410,7 +410,7 @@ impl RequestContext {
     /// Returns an error if there is no leader or the server is shutting down.
     pub(crate) async fn read_barrier(&self, consistency: Consistency) -> Result<ReadMeta, ApiError> {
         let cached = self.read_meta.as_deref().copied();
-        match cached.or_else(|| self.api.node.try_read(consistency)) {
+        match cached.or_else(|| self.api.node.reads().try_read(consistency)) {
             Some(meta) => Ok(meta),
             // Box this large future, or every idle blocking query would reserve memory for it.
             None => Ok(Box::pin(self.wait_for_read_barrier(consistency)).await?),
@@ -553,7 +553,7 @@ impl RequestContext {
     pub(crate) fn read_options(&self) -> Result<ReadOptions, ApiError> {
         let options = parse_read_options(self.query(), self.parsed_headers, &self.api.limits)?;
         let mut options = options.for_route(self.route, self.param(), self.query(), self.parsed_headers);
-        if options.max_stale_ms != 0 && options.is_too_stale(self.api.node.leader_contact()) {
+        if options.max_stale_ms != 0 && options.is_too_stale(self.api.node.reads().leader_contact()) {
             options.consistency = Consistency::Default;
         }
         self.reject_enterprise_params()?;

@@ -49,19 +49,20 @@ impl Deref for GuardedAgent {
     }
 }
 
-/// Defines methods that confirm a permit and then call the inner method of the same name.
+/// Defines methods that confirm a permit and then call the inner method of the same name. For a method of a subsystem, the
+/// accessor of that subsystem follows `=>`.
 macro_rules! require_permit {
-    ($(async fn $name:ident($($argument:ident: $type:ty),*) -> $output:ty;)*) => {$(
+    ($(async fn $name:ident($($argument:ident: $type:ty),*) -> $output:ty $(=> $subsystem:ident)?;)*) => {$(
         pub(crate) async fn $name(&self, permit: &Permit, $($argument: $type),*) -> Result<$output, ApiError> {
             permit.confirm().await?;
-            Ok(self.0.$name($($argument),*).await)
+            Ok(self.0$(.$subsystem())?.$name($($argument),*).await)
         }
     )*};
 }
 
 /// Like `require_permit`, for inner methods that may wait for a leader, and so take a [`Precondition`].
 macro_rules! require_permit_on_retry {
-    ($(async fn $name:ident($($argument:ident: $type:ty),*) -> $output:ty;)*) => {$(
+    ($(async fn $name:ident($($argument:ident: $type:ty),*) -> $output:ty $(=> $subsystem:ident)?;)*) => {$(
         pub(crate) async fn $name(
             &self,
             permit: &Permit,
@@ -69,7 +70,7 @@ macro_rules! require_permit_on_retry {
         ) -> Result<Result<$output, ProposeError>, ApiError> {
             permit.confirm().await?;
             let precondition = precondition(permit);
-            let result = self.0.$name(precondition.as_deref(), $($argument),*).await;
+            let result = self.0$(.$subsystem())?.$name(precondition.as_deref(), $($argument),*).await;
             if matches!(result, Err(ProposeError::Refused(_))) {
                 permit.check()?;
             }
@@ -79,9 +80,10 @@ macro_rules! require_permit_on_retry {
 }
 
 impl GuardedNode {
-    /// Calls [`Node::set_has_request_limits`]. It needs no permit, because it only mirrors the configuration.
+    /// Calls [`lictor_node::AgentService::set_has_request_limits`]. It needs no permit, because it only mirrors the
+    /// configuration.
     pub(super) fn set_has_request_limits(&self, has_limits: bool) {
-        self.0.set_has_request_limits(has_limits);
+        self.0.agents().set_has_request_limits(has_limits);
     }
 
     pub(crate) fn new(node: Node) -> Self {
@@ -89,24 +91,24 @@ impl GuardedNode {
     }
 
     require_permit! {
-        async fn add_member(new_member: &NewMember) -> Result<(), AddMemberError>;
-        async fn change_cluster_keys(change: KeyringChange) -> Vec<KeyringResponse>;
+        async fn add_member(new_member: &NewMember) -> Result<(), AddMemberError> => members;
+        async fn change_cluster_keys(change: KeyringChange) -> Vec<KeyringResponse> => keyrings;
         async fn confirm_acl_primary(cluster: Uuid) -> Result<AclReplicationStatus, ProposeError>;
         async fn join_at(contact: &str) -> Result<(), UpstreamError>;
-        async fn join_server(contact: &str) -> Result<(), JoinError>;
-        async fn join_wan(contact: &str) -> Result<(), JoinError>;
+        async fn join_server(contact: &str) -> Result<(), JoinError> => members;
+        async fn join_wan(contact: &str) -> Result<(), JoinError> => federation;
         async fn leave_as_client_agent() -> Result<(), UpstreamError>;
         async fn leave_as_server() -> Result<(), ProposeError>;
     }
 
     require_permit_on_retry! {
         async fn deregister(node: &str) -> ();
-        async fn force_leave(id: RaftId) -> ();
-        async fn force_leave_wan(member: &WanMember, prune: bool) -> ();
+        async fn force_leave(id: RaftId) -> () => members;
+        async fn force_leave_wan(member: &WanMember, prune: bool) -> () => federation;
         async fn remove_agent(node: NodeRow) -> ();
-        async fn remove_member(id: RaftId) -> ();
-        async fn request_leadership_transfer(to: Option<RaftId>) -> ();
-        async fn set_autopilot(config: &AutopilotConfig, cas: Option<u64>) -> bool;
+        async fn remove_member(id: RaftId) -> () => members;
+        async fn request_leadership_transfer(to: Option<RaftId>) -> () => members;
+        async fn set_autopilot(config: &AutopilotConfig, cas: Option<u64>) -> bool => members;
     }
 
     pub(crate) fn propose(
@@ -140,7 +142,11 @@ impl GuardedNode {
         request: LockRequest,
     ) -> Result<Result<LockAttempt, ProposeError>, ApiError> {
         permit.confirm().await?;
-        let result = self.0.acquire_or_wait_if(precondition(permit), request).await;
+        let result = self
+            .0
+            .lock_queues()
+            .acquire_or_wait(precondition(permit), request)
+            .await;
         if matches!(result, Err(ProposeError::Refused(_))) {
             permit.check()?;
         }
@@ -149,7 +155,7 @@ impl GuardedNode {
 
     /// Starts the upload of a snapshot file. [`Self::restore`] confirms the permit.
     pub(crate) fn upload(&self, _permit: &Permit) -> std::io::Result<SnapshotUpload> {
-        self.0.upload()
+        self.0.restorer().upload()
     }
 
     /// Restores a snapshot. If this server forwards the restore, the leader authorizes the token again.
@@ -161,7 +167,11 @@ impl GuardedNode {
     ) -> Result<Result<(), RestoreError>, ApiError> {
         permit.confirm().await?;
         let token = authz.secret_for_leader().map(str::to_owned);
-        let result = self.0.restore_if(precondition(permit), token, upload).await;
+        let result = self
+            .0
+            .restorer()
+            .restore(precondition(permit), token, upload)
+            .await;
         if matches!(
             result,
             Err(RestoreError::Propose(ProposeError::Refused(_)) | RestoreError::Leader(_))
@@ -173,7 +183,7 @@ impl GuardedNode {
 
     pub(crate) async fn broadcast(&self, permit: &Permit, body: &Bytes) -> Result<(), ApiError> {
         permit.confirm().await?;
-        self.0.broadcast(body);
+        self.0.broadcasts().broadcast(body);
         Ok(())
     }
 
@@ -190,10 +200,8 @@ impl GuardedNode {
         authz: &RequestAuthorizer,
         id: SessionId,
     ) -> Result<Option<Arc<SessionRow>>, ProposeError> {
-        match authz.secret_for_leader() {
-            Some(secret) => self.0.renew_session_with_token(secret, id).await,
-            None => self.0.renew_session(id).await,
-        }
+        let token = authz.secret_for_leader();
+        self.0.sessions().renew_session(id, token).await
     }
 }
 

@@ -279,7 +279,7 @@ async fn block(
             if ctx.api.time_until_leader_lost().is_zero() {
                 return Err(ReadError::NoLeader.into());
             }
-            if wait.is_expired && ctx.api.node.try_read(options.consistency).is_none() {
+            if wait.is_expired && ctx.api.node.reads().try_read(options.consistency).is_none() {
                 // Box this future to keep a sleeping query small.
                 Box::pin(confirm_leader(ctx, options)).await?;
             }
@@ -471,7 +471,7 @@ impl Seen {
         let has_base = view.kind() == ViewKind::Changes && !is_foreign;
         Some(Due {
             state: Arc::clone(&state),
-            meta: ctx.api.node.leader_contact(),
+            meta: ctx.api.node.reads().leader_contact(),
             since: if has_base { self.cursor.index } else { 0 },
             is_changed,
             is_woken: is_changed && wait.timer.is_some(),

@@ -195,7 +195,7 @@ impl EventStream {
                 result = read => result,
                 // End the stream if this server starts to lag. The client reconnects, and that request is forwarded to
                 // the leader.
-                () = self.ctx.api.node.lag_signal(), if !is_stale => Err(ReadError::NoLeader.into()),
+                () = self.ctx.api.node.replica().lag_signal(), if !is_stale => Err(ReadError::NoLeader.into()),
                 () = self.chunks.closed() => return Err(StreamEnded),
             };
             let next = result

@@ -59,7 +59,7 @@ pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &H
     if is_list || options.cursor.index != 0 || view.extensions.as_deref().is_some_and(needs_handler) {
         return None;
     }
-    let read_meta = api.node.try_read(options.consistency)?;
+    let read_meta = api.node.reads().try_read(options.consistency)?;
     let state = api.node.view();
     let token = || context::token(query, headers);
     let is_plain = view.extensions.is_none();

@@ -310,14 +310,14 @@ async fn ensure_leader(ctx: &RequestContext) -> Result<(), Reply> {
         let leader = node.leader();
         match leader {
             Some(leader) if leader == node.raft_id() => return Ok(()),
-            Some(leader) if !node.was_removed() => {
+            Some(leader) if !node.replica().was_removed() => {
                 if let Some(to) = http_address(node, leader) {
                     return Err(redirect(ctx, &to));
                 }
             }
             _ => {}
         }
-        if node.was_removed() || Instant::now() >= deadline {
+        if node.replica().was_removed() || Instant::now() >= deadline {
             return Err(no_leader());
         }
         let pause = if leader.is_some() {
@@ -327,7 +327,7 @@ async fn ensure_leader(ctx: &RequestContext) -> Result<(), Reply> {
         };
         let until = deadline.min(Instant::now() + pause);
         // Ignore the result: the loop checks the leader again after a change or a timeout.
-        let _ = timeout_at(until, node.leader_changed(leader)).await;
+        let _ = timeout_at(until, node.replica().leader_changed(leader)).await;
     }
 }
 

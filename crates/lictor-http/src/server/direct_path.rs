@@ -55,12 +55,14 @@ pub(super) fn call(
             let mut response = response.await;
             // If this server has lost the leadership and lags, it has forwarded the write to the new leader. The
             // response then has the new leader's index already, and this server's would be too low.
-            (response.headers_mut().entry(X_APPLIED)).or_insert_with(|| api.node.applied_index().0.into());
+            (response.headers_mut().entry(X_APPLIED))
+                .or_insert_with(|| api.node.replica().applied_index().0.into());
             response
         }));
     }
     let last_write = number(request.headers(), &X_LAST_WRITE).map(LogIndex);
-    let Some(last_write) = last_write.filter(|index| *index > server.api.node.applied_index()) else {
+    let Some(last_write) = last_write.filter(|index| *index > server.api.node.replica().applied_index())
+    else {
         return handle(server, request, caller);
     };
     let (server, caller) = (Arc::clone(server), caller.clone());
@@ -70,7 +72,12 @@ pub(super) fn call(
         let wait = requested_wait(Query::new(request.uri().query().unwrap_or_default().as_bytes()));
         let limit = wait.map(|wait| wait.saturating_sub(Duration::from_millis(waited_ms)));
         let started = Instant::now();
-        server.api.node.wait_for_last_write(last_write, limit).await;
+        server
+            .api
+            .node
+            .replica()
+            .wait_for_last_write(last_write, limit)
+            .await;
         let waited_ms =
             u32::try_from(started.elapsed().as_millis() + u128::from(waited_ms)).unwrap_or(u32::MAX);
         request.headers_mut().insert(X_WAITED_MS, waited_ms.into());

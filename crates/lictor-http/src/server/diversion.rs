@@ -109,7 +109,7 @@ impl Diverter {
             && ctx.api.node.can_divert()
             && !is_stale()
             && !query.has("noforward")
-            && (is_repeatable() || ctx.api.node.is_lagging())
+            && (is_repeatable() || ctx.api.node.replica().is_lagging())
     }
 
     /// Saves a request that [`Self::accepts`], so that it can be forwarded later. `identity` is the idempotency key of a write.
@@ -150,7 +150,7 @@ impl Diverter {
         };
         Some(Box::new(Diversion {
             diverter: Arc::clone(self),
-            signal: ctx.api.node.lag_signal(),
+            signal: ctx.api.node.replica().lag_signal(),
             route: ctx.route,
             class,
             hold,

@@ -51,9 +51,9 @@ pub(super) fn dial_delay(agents: u32) -> Duration {
 }
 
 impl Replica {
-    /// Waits until this server has applied a client agent's last write, for at most half a second and at most `limit`. Returns
-    /// at once if the server is known to lag.
-    pub(crate) async fn wait_for_last_write(&self, index: LogIndex, limit: Option<Duration>) {
+    /// Waits until this server has applied a client agent's write at `index`, for at most half a second and at most `limit`.
+    /// Returns at once if the server is known to lag.
+    pub async fn wait_for_last_write(&self, index: LogIndex, limit: Option<Duration>) {
         let timeout = limit.map_or(LAST_WRITE_WAIT_MAX, |limit| limit.min(LAST_WRITE_WAIT_MAX));
         if self.raft_status.applied_index() < index && self.lags_behind().is_none() {
             // After the timeout, the stale read proceeds with the state that this server has.

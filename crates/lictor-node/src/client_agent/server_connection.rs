@@ -236,8 +236,7 @@ impl Upstream {
         self.peers.cluster()
     }
 
-    /// Returns why the latest search found no upstream server, if servers responded but refused this agent or belong to
-    /// another cluster.
+    /// Implements `NodeReader::upstream_refusal`.
     pub(crate) fn refusal(&self) -> Option<String> {
         self.search.lock().refusal.clone()
     }
@@ -356,8 +355,7 @@ impl Upstream {
         }
     }
 
-    /// Verifies that a server responds at `contact` (`host:port`), adds it to the join addresses, and waits
-    /// until this client agent has an upstream server. Does not wait if that server has no cluster yet.
+    /// Implements `Node::join_at`.
     pub(crate) async fn join_at(&self, contact: &str) -> Result<(), UpstreamError> {
         join_each_address(
             contact,
@@ -409,8 +407,7 @@ impl Upstream {
         }
     }
 
-    /// Asks the upstream server for the ACL token with this secret and its policies. Returns `None` if no
-    /// server responds.
+    /// Implements `NodeReader::resolve_token`.
     pub(crate) async fn resolve_token(&self, secret: &str) -> Option<ResolveTokenReply> {
         let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
         let body = Bytes::copy_from_slice(secret.as_bytes());
@@ -439,8 +436,7 @@ impl Upstream {
         }
     }
 
-    /// Leaves the cluster gracefully: deregisters this client agent's node with its services and checks, and
-    /// stops all further registration. Skips the deregistration if there is no upstream server.
+    /// Implements `Node::leave_as_client_agent`.
     pub(crate) async fn leave(&self) -> Result<(), UpstreamError> {
         let server = *self.current.borrow();
         if self.has_left.send_replace(true) {

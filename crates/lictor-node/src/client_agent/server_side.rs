@@ -72,7 +72,7 @@ pub(crate) struct AgentRegistry {
     pub(crate) node_authorizer: OnceLock<NodeAuthorizer>,
     pub(crate) dns_handler: OnceLock<DnsLookupHandler>,
     /// Whether this server limits the rate of API requests.
-    pub(crate) has_request_limits: AtomicBool,
+    has_request_limits: AtomicBool,
     tunnels: mpsc::Sender<Tunnel>,
     /// Receiving end of `tunnels`, until the HTTP server takes it.
     tunnel_receiver: Mutex<Option<mpsc::Receiver<Tunnel>>>,
@@ -181,7 +181,7 @@ impl AgentRegistry {
 
 /// Handles the RPCs of client agents on a server.
 #[derive(Debug)]
-pub(crate) struct AgentService {
+pub struct AgentService {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
     reads: Arc<Reads>,
@@ -214,9 +214,28 @@ impl AgentService {
     }
 
     /// Installs the ACL check for commands from client agents. Only the first call has an effect.
-    pub(crate) fn set_agent_authorizer(&self, authorizer: AgentAuthorizer) {
+    pub fn set_agent_authorizer(&self, authorizer: AgentAuthorizer) {
         // Ignore the result: the HTTP server is the only caller and sets the authorizer once.
         let _ = self.registry.authorizer.set(authorizer);
+    }
+
+    /// Installs the check of `node:write`, without which no client agent can register or get a certificate. Call it
+    /// after [`Self::set_agent_authorizer`]. Only the first call has an effect.
+    pub fn set_node_authorizer(&self, authorizer: NodeAuthorizer) {
+        self.registry.node_authorizer.get_or_init(|| authorizer);
+    }
+
+    /// Installs the handler for the DNS lookups of client agents. Only the first call has an effect.
+    pub fn set_dns_lookup_handler(&self, handler: DnsLookupHandler) {
+        self.registry.dns_handler.get_or_init(|| handler);
+    }
+
+    /// Records whether this server limits the rate of API requests. If so, its client agents do not send requests directly to
+    /// the leader, whose own limit they would exhaust.
+    pub fn set_has_request_limits(&self, has_limits: bool) {
+        self.registry
+            .has_request_limits
+            .store(has_limits, Ordering::Relaxed);
     }
 
     /// Handles [`rpc_kind::RESOLVE_TOKEN`]: returns the ACL token with this secret, and its policies, to a
@@ -344,12 +363,12 @@ impl AgentService {
 
     /// Takes the receiver of the tunnels over which client agents forward HTTP API requests. Returns `None`
     /// after the first call.
-    pub(crate) fn take_tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
+    pub fn take_tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
         self.registry.tunnel_receiver.lock().take()
     }
 
     /// Returns the last registration of each client agent that left gracefully and has not rejoined.
-    pub(crate) fn left_agents(&self) -> Vec<NodeRow> {
+    pub fn left_agents(&self) -> Vec<NodeRow> {
         let view = self.replica.view();
         let left = self.registry.left.lock();
         left.iter()
@@ -564,7 +583,7 @@ impl AgentService {
     }
 
     /// Returns the catalog nodes that are client agents.
-    pub(crate) fn client_agents(&self) -> Vec<Arc<NodeRow>> {
+    pub fn client_agents(&self) -> Vec<Arc<NodeRow>> {
         client_agents(&self.replica.view(), &self.replica.membership())
             .cloned()
             .collect()

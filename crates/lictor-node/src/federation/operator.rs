@@ -34,9 +34,14 @@ impl From<FederationRefused> for JoinError {
 }
 
 impl Federation {
-    /// Greets the servers at `contact` (`host:port`), and waits until both sides have stored each other. Succeeds if one
-    /// server replies.
-    pub(crate) async fn join(self: &Arc<Self>, contact: &str) -> Result<(), JoinError> {
+    /// Federates with the datacenter of the servers at `contact` (`host:port`), for `join -wan`. Waits until both sides have
+    /// stored each other. Succeeds if one server replies.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`JoinError`] if no server responds there, if either side refuses the other, or if this datacenter has no
+    /// leader.
+    pub async fn join_wan(self: &Arc<Self>, contact: &str) -> Result<(), JoinError> {
         self.check_enabled()?;
         join_each_address(contact, |address| async move {
             let greeting = self.step(|discovery, context| discovery.introduction(context));
@@ -84,8 +89,8 @@ impl Federation {
         let _ = tokio::time::timeout(RECORD_TIMEOUT, greetings).await;
     }
 
-    /// Returns the servers of all other datacenters, including those that have left.
-    pub(crate) fn wan_members(self: &Arc<Self>) -> Vec<WanMember> {
+    /// Returns the servers of the other datacenters, including those that have left most recently.
+    pub fn wan_members(self: &Arc<Self>) -> Vec<WanMember> {
         let published = self.current();
         let rows = published.membership.federation().all();
         let members = rows.flat_map(|row| {
@@ -150,8 +155,9 @@ impl Federation {
         failed.take(JOIN_FAILURES_MAX).map(failure).collect()
     }
 
-    /// Marks a server of another datacenter as having left. With `prune`, forgets it.
-    pub(crate) async fn force_leave(
+    /// Marks a server of another datacenter as having left. With `prune`, also removes it from the member list. A server
+    /// that is running returns with its next greeting.
+    pub async fn force_leave_wan(
         &self,
         precondition: Option<&Precondition<'_>>,
         member: &WanMember,

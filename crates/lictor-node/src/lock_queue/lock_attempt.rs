@@ -73,7 +73,7 @@ pub struct LockAttempt {
 impl LockQueues {
     /// Acquires a lock or joins its queue. The queue entry is kept as long as the returned [`LockAttempt`]
     /// exists. Cancelling this future also gives up the entry.
-    pub(crate) async fn acquire_or_wait(
+    pub async fn acquire_or_wait(
         self: &Arc<Self>,
         precondition: Option<Box<Precondition<'static>>>,
         lock_request: LockRequest,

@@ -71,7 +71,13 @@ pub enum AddMemberError {
 
 impl Members {
     /// Adds a server to the cluster and waits until it is a voter. Must be called on the leader.
-    pub(crate) async fn add_member(&self, new_member: &NewMember) -> Result<(), AddMemberError> {
+    ///
+    /// If a member with this name already exists, only its address is updated.
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`AddMemberError`] if the server was not added or not promoted before the timeout.
+    pub async fn add_member(&self, new_member: &NewMember) -> Result<(), AddMemberError> {
         if !self.replica.raft_status.is_serving() {
             return Err(AddMemberError::NotLeader);
         }
@@ -218,7 +224,7 @@ impl Members {
 
     /// Reports this server's HTTP address to the leader. Returns once the membership contains it, or the node
     /// stops.
-    pub(crate) async fn advertise_http_address(&self) {
+    pub async fn advertise_http_address(&self) {
         let me = self.replica.identity.to_member(self.replica.me);
         while !self.replica.raft_status.is_stopping() {
             let (membership, leader) = (self.replica.membership(), self.replica.leader());

@@ -61,8 +61,15 @@ where
 }
 
 impl Members {
-    /// Joins the servers at all addresses of `contact` (`host:port`). Succeeds if that works for one of them.
-    pub(crate) async fn join_server(&self, contact: &str) -> Result<(), JoinError> {
+    /// Connects this server with the servers at `contact` (`host:port`), for the `join` command. A server without
+    /// a cluster then bootstraps or joins one in the background. If both have the same cluster, the leader readmits
+    /// whichever was removed. If `contact` has several addresses, one success is enough.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`JoinError`] if no server of this cluster, or without a cluster, responds, or if the leader
+    /// does not readmit a removed server.
+    pub async fn join_server(&self, contact: &str) -> Result<(), JoinError> {
         self.transport.peers().ok_or(JoinError::NoTransport)?;
         if let Some(original) = self
             .discovery
@@ -136,8 +143,8 @@ impl Members {
             .map(drop)
     }
 
-    /// Returns whether one of the servers at `contacts` says, within one second, that it leads this server's cluster.
-    pub(crate) async fn has_other_leader(&self, contacts: &[String]) -> bool {
+    /// Returns whether one of the servers at `contacts` reports, within one second, that this cluster has another leader.
+    pub async fn has_other_leader(&self, contacts: &[String]) -> bool {
         let membership = self.replica.membership();
         let is_rival = |hello: Hello| {
             let is_leader = hello.leader != self.replica.me.0 && hello.leader != 0;

@@ -28,7 +28,11 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Members {
     /// Returns the health of all members as seen by the leader.
-    pub(crate) async fn server_health(&self) -> Result<ClusterHealthReport, ProposeError> {
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::NoLeader`] if no leader responds before the timeout.
+    pub async fn server_health(&self) -> Result<ClusterHealthReport, ProposeError> {
         match self.operator_rpc(None, Operation::GetHealth(true)).await? {
             Done::Health(report) => Ok(report),
             Done::Done(_) => Err(ProposeError::NoLeader),
@@ -37,7 +41,12 @@ impl Members {
 
     /// Asks the leader to transfer leadership, and waits until the leader has stepped down. The target is the
     /// server in `to`, or the most up-to-date voter if `to` is `None`.
-    pub(crate) async fn request_leadership_transfer(
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::Storage`] with the leader's message if the transfer fails, and
+    /// [`ProposeError::OutcomeUnknown`] if the leader does not respond.
+    pub async fn request_leadership_transfer(
         &self,
         precondition: Option<&Precondition<'_>>,
         to: Option<RaftId>,
@@ -50,7 +59,7 @@ impl Members {
 
     /// Stores cluster-wide autopilot settings, and returns whether they were stored. If `cas` is set, its
     /// value must equal the modify index of the current settings (0 if never set).
-    pub(crate) async fn set_autopilot(
+    pub async fn set_autopilot(
         &self,
         precondition: Option<&Precondition<'_>>,
         config: &AutopilotConfig,

@@ -9,13 +9,11 @@ use lictor_core::ProposeError;
 use lictor_peer::{Certificates, Handler, Peers};
 use lictor_proto::LogIndex;
 use lictor_proto::v1::{DnsLookup, DnsLookupReply, NodeRow};
-use tokio::sync::mpsc;
 
 use crate::client_agent::destination::Destination;
 use crate::client_agent::dns_lookup;
 use crate::client_agent::enrollment::EnrollmentOptions;
 use crate::client_agent::server_connection::{RejectAllHandler, Upstream, UpstreamError};
-use crate::client_agent::server_side::{AgentAuthorizer, DnsLookupHandler, NodeAuthorizer, Tunnel};
 use crate::membership::join_addresses::JoinAddresses;
 use crate::node::Node;
 use crate::subsystem_wiring::Subsystems;
@@ -113,45 +111,6 @@ impl Node {
 
 /// Methods with which a server supports client agents.
 impl Node {
-    /// Installs the ACL check for commands from client agents. Only the first call has an effect.
-    pub fn set_agent_authorizer(&self, authorizer: AgentAuthorizer) {
-        self.subsystems().agents.set_agent_authorizer(authorizer);
-    }
-
-    /// Installs the check of `node:write`, without which no client agent can register or get a certificate. Call it
-    /// after [`Self::set_agent_authorizer`]. Only the first call has an effect.
-    pub fn set_node_authorizer(&self, authorizer: NodeAuthorizer) {
-        self.subsystems()
-            .agents
-            .registry
-            .node_authorizer
-            .get_or_init(|| authorizer);
-    }
-
-    /// Installs the handler for the DNS lookups of client agents. Only the first call has an effect.
-    pub fn set_dns_lookup_handler(&self, handler: DnsLookupHandler) {
-        self.subsystems()
-            .agents
-            .registry
-            .dns_handler
-            .get_or_init(|| handler);
-    }
-
-    /// Records whether this server limits the rate of API requests. If so, its client agents do not send requests directly to
-    /// the leader, whose own limit they would exhaust.
-    pub fn set_has_request_limits(&self, has_limits: bool) {
-        let registry = &self.subsystems().agents.registry;
-        registry
-            .has_request_limits
-            .store(has_limits, std::sync::atomic::Ordering::Relaxed);
-    }
-
-    /// Takes the receiver of the tunnels over which client agents forward HTTP API requests. Returns `None`
-    /// after the first call.
-    pub fn take_tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
-        self.subsystems().agents.take_tunnels()
-    }
-
     /// Removes a client agent's node from the catalog and records on all servers that the agent left.
     pub async fn remove_agent(
         &self,

@@ -1,62 +1,24 @@
-//! The part of the [`Node`] API that concerns other datacenters.
+//! The part of the [`NodeReader`] API that concerns other datacenters.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lictor_core::ProposeError;
 use lictor_proto::v1::ResolveTokenReply;
 use prost::Message as _;
 
-use crate::federation::FederationOptions;
 use crate::federation::operator::WanMember;
 use crate::federation::remote_datacenter::RemoteDatacenter;
-use crate::membership::join_addresses::JoinAddresses;
-use crate::membership::join_command::JoinError;
-use crate::node::{Node, NodeReader};
+use crate::node::NodeReader;
 use crate::transport::rpc_kind;
-use crate::write::Precondition;
 
 /// Before a request is forwarded to another datacenter, a follower may ask the leader whether its token is a local one. This is
 /// the timeout of that question.
 const TOKEN_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Federation.
-impl Node {
-    /// Lets this server take part in a federation, and joins the datacenters at `seeds`. Call it once, after
-    /// [`Self::connect`]. Without this call, the server refuses other datacenters.
-    pub fn start_federation(&self, options: FederationOptions, seeds: impl JoinAddresses + 'static) {
-        self.subsystems().federation.start(options, seeds);
-    }
-
-    /// Federates with the datacenter of the server at `contact` (`host:port`), for `join -wan`.
-    ///
-    /// # Errors
-    ///
-    /// Returns a [`JoinError`] if no server responds there, if either side refuses the other, or if this datacenter has no
-    /// leader.
-    pub async fn join_wan(&self, contact: &str) -> Result<(), JoinError> {
-        self.subsystems().federation.join(contact).await
-    }
-
-    /// Marks a server of another datacenter as having left. With `prune`, also removes it from the member list. A server
-    /// that is running returns with its next greeting.
-    pub async fn force_leave_wan(
-        &self,
-        precondition: Option<&Precondition<'_>>,
-        member: &WanMember,
-        prune: bool,
-    ) -> Result<(), ProposeError> {
-        self.subsystems()
-            .federation
-            .force_leave(precondition, member, prune)
-            .await
-    }
-}
-
 /// Queries about other datacenters. On a client agent, their results are empty.
 impl NodeReader {
-    /// Returns the address at which other datacenters reach this server, as `host:port`, or `None` if federation is disabled.
+    /// See [`Federation::address`](crate::federation::Federation::address).
     pub fn wan_address(&self) -> Option<&str> {
         self.subsystems().federation.address()
     }
@@ -72,17 +34,17 @@ impl NodeReader {
             .is_some()
     }
 
-    /// Returns the other datacenter with exactly this name, unless all of its servers have left.
+    /// See [`Federation::datacenter`](crate::federation::Federation::datacenter).
     pub fn datacenter(&self, name: &str) -> Option<Arc<RemoteDatacenter>> {
         self.subsystems().federation.datacenter(name)
     }
 
-    /// Returns the other datacenters, nearest first. An unreachable one is sorted by its last known round-trip time.
+    /// See [`Federation::datacenters`](crate::federation::Federation::datacenters).
     pub fn datacenters(&self) -> Vec<Arc<RemoteDatacenter>> {
         self.subsystems().federation.datacenters()
     }
 
-    /// Returns the servers of the other datacenters, including those that have left most recently.
+    /// See [`Federation::wan_members`](crate::federation::Federation::wan_members).
     pub fn wan_members(&self) -> Vec<WanMember> {
         self.subsystems().federation.wan_members()
     }
@@ -113,7 +75,7 @@ impl NodeReader {
         );
         let response = tokio::select! {
             response = peers.call(leader, rpc_kind::RESOLVE_TOKEN, body, deadline) => response.ok(),
-            () = self.leader_changed(Some(leader)) => None,
+            () = self.replica().leader_changed(Some(leader)) => None,
         };
         match response.and_then(|response| ResolveTokenReply::decode(response).ok()) {
             // The leader omits a token whose policies are too large for the response. That token exists and may be local, so

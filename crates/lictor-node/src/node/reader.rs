@@ -12,8 +12,7 @@ use lictor_proto::v1::{
     ClusterHealthReport, NodeRow, RemainingTtlRequest, RemainingTtlsMessage, ResolveTokenReply, ServerRow,
     ValueHealth,
 };
-use lictor_proto::v1::{LockEnding, SessionEnding};
-use lictor_proto::{LogIndex, RaftId, SessionId};
+use lictor_proto::{RaftId, SessionId};
 use lictor_state::{KvRow, Outcome, State, ValueError};
 use lictor_telemetry::MetricsEncoder;
 use lictor_watch::Registry;
@@ -28,16 +27,31 @@ use crate::metrics::entry_timings::EntryTimings;
 use crate::metrics_export;
 use crate::node::Inner;
 use crate::node_identity::Identity;
-use crate::published_state::lag::LagSignal;
 use crate::published_state::{Replica, Status};
-use crate::read::{Consistency, ReadError, ReadMeta};
-use crate::snapshot::backup_log_stream::{LogTail, LogUnavailable};
+use crate::read::{Consistency, ReadError, ReadMeta, Reads};
+use crate::session::endings::SessionEndings;
+use crate::snapshot::backup_log_stream::LogTails;
 use crate::subsystem_wiring::Subsystems;
 
 /// A read-only handle to a running server or client agent. A [`Node`](crate::node::Node) dereferences to one.
 ///
 /// HTTP handlers use this handle without a permit. Its methods must not change the state, the membership or the
-/// credentials, and must not return a value through which the caller could.
+/// credentials, and must not return a value through which the caller could. It therefore returns only the subsystems whose public
+/// methods have no effects, and repeats the queries of the others. Only a `Node` reaches an effect:
+///
+/// ```
+/// fn step_down(node: &lictor_node::Node) { node.members().transfer_leadership(None) }
+/// ```
+///
+/// ```compile_fail,E0599
+/// fn step_down(node: &lictor_node::NodeReader) { node.members().transfer_leadership(None) }
+/// ```
+///
+/// ```compile_fail,E0624
+/// fn step_down(node: &lictor_node::NodeReader) {
+///     node.replica().notify(lictor_core::Event::TransferLeadership(None))
+/// }
+/// ```
 #[derive(Clone, Debug)]
 pub struct NodeReader {
     pub(super) inner: Arc<Inner>,
@@ -49,8 +63,24 @@ impl NodeReader {
         &self.inner.subsystems
     }
 
-    pub(crate) fn replica(&self) -> &Replica {
-        &self.inner.subsystems.replica
+    /// Returns the published state, membership and Raft status.
+    pub fn replica(&self) -> &Replica {
+        &self.subsystems().replica
+    }
+
+    /// Returns the subsystem that implements the consistency modes.
+    pub fn reads(&self) -> &Reads {
+        &self.subsystems().reads
+    }
+
+    /// Returns the record of how sessions and locks have recently ended.
+    pub fn session_endings(&self) -> &SessionEndings {
+        &self.subsystems().endings
+    }
+
+    /// Returns the source of log streams for continuous backup.
+    pub fn log_tails(&self) -> &Arc<LogTails> {
+        &self.subsystems().log_tails
     }
 
     /// Returns the Raft ID of this server.
@@ -73,31 +103,30 @@ impl NodeReader {
         &self.replica().watches
     }
 
-    /// Returns the latest applied state: a consistent, immutable view that later writes do not affect.
+    /// Shorthand for [`Replica::view`].
     pub fn view(&self) -> arc_swap::Guard<Arc<State>> {
         self.replica().view()
     }
 
-    /// Returns the membership as of the last applied change. It is empty until this server is part of a
-    /// cluster.
+    /// Shorthand for [`Replica::membership`].
     pub fn membership(&self) -> Arc<ClusterMembership> {
         self.replica().membership()
     }
 
-    /// Returns whether this server has applied its own removal from the cluster. A removed server receives no
-    /// more messages from the leader.
-    pub fn was_removed(&self) -> bool {
-        self.replica().was_removed()
-    }
-
-    /// Returns the current leader, if this server knows one.
+    /// Shorthand for [`Replica::leader`].
     pub fn leader(&self) -> Option<RaftId> {
         self.replica().leader()
     }
 
-    /// Waits until [`Self::leader`] differs from `known`.
-    pub async fn leader_changed(&self, known: Option<RaftId>) {
-        self.replica().leader_changed(known).await;
+    /// Shorthand for [`Replica::status`].
+    pub fn status(&self) -> Status {
+        self.replica().status()
+    }
+
+    /// Shorthand for [`Reads::read`].
+    pub fn read(&self, consistency: Consistency) -> impl Future<Output = Result<ReadMeta, ReadError>> {
+        // An `async fn` would add its own state to the future of every blocking query.
+        self.reads().read(consistency)
     }
 
     /// Returns whether this server could forward client requests to the leader if it lagged. That requires other voters, and a
@@ -107,59 +136,10 @@ impl NodeReader {
         !self.is_client() && !replica.raft_status.is_sole_voter() && replica.writes_since().is_some()
     }
 
-    /// Returns whether this server trails the leader by more than about half a second.
-    pub fn is_lagging(&self) -> bool {
-        self.replica().lags_behind().is_some()
-    }
-
-    /// Returns a future that completes once this server lags. It is already complete while [`Self::is_lagging`] holds.
-    pub fn lag_signal(&self) -> LagSignal {
-        self.replica().lag_signal()
-    }
-
     /// If the current HTTP request is a retry, returns the outcome that the leader remembers for its earlier attempt. Returns
     /// `None` if there is none, or if this attempt has already proposed a command.
     pub async fn remembered_outcome(&self) -> Option<Outcome> {
         self.subsystems().proposer.remembered_outcome().await
-    }
-
-    /// Returns the index of the last log entry that is visible to readers on this server.
-    pub fn applied_index(&self) -> LogIndex {
-        self.replica().raft_status.applied_index()
-    }
-
-    /// Waits until this server has applied a client agent's write at `index`, for at most half a second and at most `limit`.
-    /// Returns at once if the server is known to lag.
-    pub async fn wait_for_last_write(&self, index: LogIndex, limit: Option<Duration>) {
-        self.replica().wait_for_last_write(index, limit).await;
-    }
-
-    /// Returns the current Raft status of this server.
-    pub fn status(&self) -> Status {
-        self.replica().status()
-    }
-
-    /// Returns the read metadata if the locally applied state already satisfies `consistency`, which is the
-    /// usual case on a leader. Returns `None` if the caller must use [`Self::read`].
-    pub fn try_read(&self, consistency: Consistency) -> Option<ReadMeta> {
-        self.subsystems().reads.try_read(consistency)
-    }
-
-    /// Returns whether a leader is known and the time since the last contact with it, without waiting.
-    pub fn leader_contact(&self) -> ReadMeta {
-        self.subsystems().reads.leader_contact()
-    }
-
-    /// Waits until the locally applied state satisfies `consistency`. Call [`Self::view`] afterwards to read
-    /// it.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ReadError::NoLeader`] if the wait exceeds the RPC hold timeout, and [`ReadError::Stopping`]
-    /// during shutdown. Returns [`ReadError::Diverged`] if this server's log has diverged.
-    pub fn read(&self, consistency: Consistency) -> impl Future<Output = Result<ReadMeta, ReadError>> {
-        // An `async fn` would add its own state to the future of every blocking query.
-        self.subsystems().reads.read(consistency)
     }
 
     /// Returns the value of `row` from another server, after a read has failed with [`ValueError::Corrupt`] and this `cause`.
@@ -172,19 +152,12 @@ impl NodeReader {
         self.subsystems().values.repair(row, cause).await
     }
 
-    /// Waits until all locks of a destroyed session are released, which takes several Raft log entries if
-    /// there are many. Returns `false` if the release stalls, for example because there is no leader.
+    /// See [`Sessions::wait_for_lock_release`](crate::session::Sessions::wait_for_lock_release).
     pub async fn wait_for_lock_release(&self, id: SessionId) -> bool {
         self.subsystems().sessions.wait_for_lock_release(id).await
     }
 
-    /// Returns the remaining TTL of the sessions, lock-delays and fair (FIFO) locks in `request`, as reported
-    /// by the leader. Only the first `TTL_QUERY_MAX` are looked up.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ProposeError::NoLeader`] if no leader responds before the timeout, and
-    /// [`ProposeError::Stopping`] during shutdown.
+    /// See [`Sessions::remaining_ttls`](crate::session::Sessions::remaining_ttls).
     pub async fn remaining_ttls(
         &self,
         request: RemainingTtlRequest,
@@ -192,19 +165,7 @@ impl NodeReader {
         self.subsystems().sessions.remaining_ttls(request).await
     }
 
-    /// Returns the recent session endings that this server knows, newest first. They are not filtered by ACLs.
-    pub fn session_endings(&self) -> Vec<Arc<SessionEnding>> {
-        self.subsystems().endings.list()
-    }
-
-    /// Returns how the last holder of a KV lock released or lost it, if this server knows. If the holder's session ended, also
-    /// returns the record of why.
-    pub fn lock_ending(&self, key: &[u8]) -> Option<(Arc<LockEnding>, Option<Arc<SessionEnding>>)> {
-        self.subsystems().endings.of_lock(key)
-    }
-
-    /// Subscribes to future broadcasts from other servers. A client agent receives the broadcasts of all
-    /// servers.
+    /// See [`Broadcasts::subscribe_broadcasts`](crate::event_broadcast::Broadcasts::subscribe_broadcasts).
     pub fn subscribe_broadcasts(&self) -> broadcast::Receiver<Bytes> {
         self.subsystems().broadcasts.subscribe_broadcasts()
     }
@@ -212,23 +173,17 @@ impl NodeReader {
 
 /// Membership, backups and metrics.
 impl NodeReader {
-    /// Checks that the cluster would accept [`Node::leave_as_server`](crate::node::Node::leave_as_server).
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Node::remove_member`](crate::node::Node::remove_member).
+    /// See [`Members::check_leave`](crate::membership::Members::check_leave).
     pub async fn check_leave(&self) -> Result<(), ProposeError> {
         self.subsystems().members.check_leave().await
     }
 
-    /// Returns the names of the servers in the catalog that are not members, because they were replaced or
-    /// were restored from a snapshot.
+    /// See [`Members::former_servers`](crate::membership::Members::former_servers).
     pub fn former_servers(&self) -> Vec<String> {
         self.subsystems().members.former_servers()
     }
 
-    /// Returns the effective autopilot settings: the replicated ones if set, otherwise the local
-    /// configuration.
+    /// See [`Members::autopilot_config`](crate::membership::Members::autopilot_config).
     pub fn autopilot_config(&self) -> Arc<AutopilotConfig> {
         self.subsystems().members.autopilot_config()
     }
@@ -257,11 +212,7 @@ impl NodeReader {
         self.inner.upstream.get()?.refusal()
     }
 
-    /// Returns the health of all members as seen by the leader.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ProposeError::NoLeader`] if no leader responds before the timeout.
+    /// See [`Members::server_health`](crate::membership::Members::server_health).
     pub async fn server_health(&self) -> Result<ClusterHealthReport, ProposeError> {
         self.subsystems().members.server_health().await
     }
@@ -282,29 +233,14 @@ impl NodeReader {
         self.subsystems().values.collect_health().await
     }
 
-    /// Lists the keyring of every server that is not marked as failed, starting with this server.
+    /// See [`Keyrings::cluster_keys`](crate::keyring::Keyrings::cluster_keys).
     pub async fn cluster_keys(&self) -> Vec<KeyringResponse> {
         self.subsystems().keyrings.cluster_keys().await
     }
 
-    /// Creates a snapshot of the current state without blocking writes. Blocks the calling thread for a pass
-    /// over all rows.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the state is too large for the snapshot format.
+    /// See [`Restorer::save`](crate::snapshot::restore::Restorer::save).
     pub fn save(&self) -> io::Result<SnapshotWriter> {
         self.subsystems().restorer.save()
-    }
-
-    /// Starts streaming Raft log entries for continuous backup, after log index `from`, or after the last
-    /// applied entry if `None`. Blocks briefly on disk I/O.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`LogUnavailable`] if the log cannot be resumed from that entry.
-    pub fn tail_log(&self, from: Option<LogIndex>) -> Result<LogTail, LogUnavailable> {
-        self.subsystems().log_tails.tail_log(from)
     }
 
     /// Returns whether `duration` reaches the slow threshold.
@@ -379,19 +315,19 @@ impl NodeReader {
         self.inner.upstream.get()?.resolve_token(secret).await
     }
 
-    /// Returns the last registration of each client agent that left gracefully and has not rejoined.
+    /// See [`AgentService::left_agents`](crate::client_agent::server_side::AgentService::left_agents).
     pub fn left_agents(&self) -> Vec<NodeRow> {
         self.subsystems().agents.left_agents()
     }
 
-    /// Returns the catalog nodes that are client agents.
+    /// See [`AgentService::client_agents`](crate::client_agent::server_side::AgentService::client_agents).
     pub fn client_agents(&self) -> Vec<Arc<NodeRow>> {
         self.subsystems().agents.client_agents()
     }
 
     /// Returns the number of client agents in the catalog, and how many of them have failed.
     pub fn count_client_agents(&self) -> (usize, usize) {
-        lictor_core::count_client_agents(&self.view(), &self.membership())
+        lictor_core::count_client_agents(&self.view(), &self.replica().membership())
     }
 
     /// Returns the limit on inbound connections, which the peer transport and the HTTP server must share.

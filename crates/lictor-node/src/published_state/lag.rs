@@ -125,6 +125,11 @@ impl Replica {
         (*self.lag.prober.borrow()).filter(|_| is_current)
     }
 
+    /// Returns whether this server trails the leader by more than about half a second.
+    pub fn is_lagging(&self) -> bool {
+        self.lags_behind().is_some()
+    }
+
     /// Returns the age of the latest probe, or `None` if this server has become the leader since then.
     pub(crate) fn time_since_probe(&self) -> Option<Duration> {
         let probes = self.lag.probes.lock();
@@ -138,8 +143,8 @@ impl Replica {
         Some(probes.last_at.map_or(Duration::MAX, |at| now() - at))
     }
 
-    /// Returns a future that completes once [`Self::lags_behind`] has returned a leader.
-    pub(crate) fn lag_signal(&self) -> LagSignal {
+    /// Returns a future that completes once this server lags. It is already complete while [`Self::is_lagging`] holds.
+    pub fn lag_signal(&self) -> LagSignal {
         let found = Arc::clone(&self.lag.found_lagging).notified_owned();
         LagSignal(self.lags_behind().is_none().then(|| Box::pin(found)))
     }

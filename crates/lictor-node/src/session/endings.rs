@@ -36,8 +36,10 @@ const MERGE_INTERVAL: Duration = Duration::from_millis(500);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// This server's record of session endings. The apply stage adds to it, and any thread may read it.
+///
+/// HTTP handlers reach this type without a permit, so its public methods must have no effects.
 #[derive(Debug)]
-pub(crate) struct SessionEndings {
+pub struct SessionEndings {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
     lists: Mutex<[BoundedList; 3]>,
@@ -109,8 +111,8 @@ impl SessionEndings {
         }
     }
 
-    /// Returns all recorded endings, newest first.
-    pub(crate) fn list(&self) -> Vec<Arc<SessionEnding>> {
+    /// Returns the recent session endings that this server knows, newest first. They are not filtered by ACLs.
+    pub fn list(&self) -> Vec<Arc<SessionEnding>> {
         let mut endings = Vec::new();
         for list in &*self.lists.lock() {
             endings.extend(list.endings.values().cloned());
@@ -126,7 +128,7 @@ impl SessionEndings {
 
     /// Returns how the last holder of `key` released or lost the lock. If the holder's session ended, also returns the record
     /// of why.
-    pub(crate) fn of_lock(&self, key: &[u8]) -> Option<(Arc<LockEnding>, Option<Arc<SessionEnding>>)> {
+    pub fn of_lock(&self, key: &[u8]) -> Option<(Arc<LockEnding>, Option<Arc<SessionEnding>>)> {
         let lock = self.last_holders.lock().get(key)?;
         let lists = self.lists.lock();
         let sessions = lists.iter().flat_map(|list| list.endings.values());

@@ -18,7 +18,12 @@ pub const TTL_QUERY_MAX: usize = 256;
 impl Sessions {
     /// Returns the remaining TTL of the sessions, lock-delays and fair (FIFO) locks in `request`, as reported
     /// by the leader. Only the first [`TTL_QUERY_MAX`] are looked up.
-    pub(crate) async fn remaining_ttls(
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::NoLeader`] if no leader responds before the timeout, and
+    /// [`ProposeError::Stopping`] during shutdown.
+    pub async fn remaining_ttls(
         &self,
         request: RemainingTtlRequest,
     ) -> Result<RemainingTtlsMessage, ProposeError> {

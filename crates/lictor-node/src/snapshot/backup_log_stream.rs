@@ -88,8 +88,10 @@ impl LogTailSource {
 }
 
 /// Opens streams of Raft log entries for continuous backup.
+///
+/// HTTP handlers reach this type without a permit, so its public methods must have no effects.
 #[derive(Debug)]
-pub(crate) struct LogTails {
+pub struct LogTails {
     replica: Arc<Replica>,
     reads: Arc<Reads>,
     pub(crate) source: LogTailSource,
@@ -131,9 +133,13 @@ impl LogTails {
         })
     }
 
-    /// Starts streaming Raft log entries after log index `from`, or after the last applied entry if `None`.
-    /// Blocks briefly on disk I/O.
-    pub(crate) fn tail_log(self: &Arc<Self>, from: Option<LogIndex>) -> Result<LogTail, LogUnavailable> {
+    /// Starts streaming Raft log entries for continuous backup, after log index `from`, or after the last
+    /// applied entry if `None`. Blocks briefly on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LogUnavailable`] if the log cannot be resumed from that entry.
+    pub fn tail_log(self: &Arc<Self>, from: Option<LogIndex>) -> Result<LogTail, LogUnavailable> {
         let (applied, term, offset) = {
             let state = self.replica.view();
             let (index, term) = state.applied();

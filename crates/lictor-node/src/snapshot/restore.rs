@@ -52,7 +52,7 @@ impl fmt::Debug for AuthorizerSlot {
 
 /// Saves snapshots, and restores them on the whole cluster.
 #[derive(Debug)]
-pub(crate) struct Restorer {
+pub struct Restorer {
     pub(super) replica: Arc<Replica>,
     pub(super) transport: Arc<Transport>,
     pub(super) proposer: Arc<Proposer>,
@@ -80,7 +80,7 @@ impl Restorer {
     }
 
     /// Installs the ACL check for restores that other servers forward. Only the first call has an effect.
-    pub(crate) fn set_authorizer(&self, authorizer: RestoreAuthorizer) {
+    pub fn set_authorizer(&self, authorizer: RestoreAuthorizer) {
         // Ignore the result: the HTTP server is the only caller and sets the authorizer once.
         let _ = self.authorizer.0.set(authorizer);
     }
@@ -94,13 +94,25 @@ impl Restorer {
     }
 
     /// Starts the upload of a snapshot file for [`Self::restore`].
-    pub(crate) fn upload(&self) -> io::Result<SnapshotUpload> {
+    ///
+    /// # Errors
+    ///
+    /// Returns `ErrorKind::ResourceBusy` if too many uploads are in progress, or any I/O error from
+    /// creating the file.
+    pub fn upload(&self) -> io::Result<SnapshotUpload> {
         self.staging.create_upload(self.replica.disk.checkpoint_bytes())
     }
 
     /// Restores a snapshot atomically on the whole cluster, forwarding it to the leader if necessary. The
     /// restore continues even if the future is cancelled.
-    pub(crate) async fn restore(
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`RestoreError`] if the snapshot is invalid, cannot be staged on a quorum, or cannot be committed. Fails with
+    /// [`ProposeError::Refused`] if `precondition` stops holding before this server proposes or forwards the restore. A forwarded
+    /// restore fails with [`RestoreError::Leader`] if the leader's [`RestoreAuthorizer`] rejects `token`, the secret of an ACL
+    /// token.
+    pub async fn restore(
         self: &Arc<Self>,
         precondition: Option<Box<Precondition<'static>>>,
         token: Option<String>,
@@ -193,9 +205,13 @@ impl Restorer {
         }
     }
 
-    /// Creates a snapshot of the current state without blocking writes. May block the calling thread for a
-    /// pass over all rows.
-    pub(crate) fn save(&self) -> io::Result<SnapshotWriter> {
+    /// Creates a snapshot of the current state without blocking writes. May block the calling thread for a pass
+    /// over all rows.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the state is too large for the snapshot format.
+    pub fn save(&self) -> io::Result<SnapshotWriter> {
         let state = Arc::new(
             self.replica
                 .view()

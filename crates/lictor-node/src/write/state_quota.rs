@@ -25,7 +25,7 @@ const UNCHECKED_MARGIN_BYTES: u64 = 64 << 20;
 
 /// The limits on the size of the state that this server enforces while it is the leader.
 #[derive(Debug)]
-pub(crate) struct StateQuota {
+pub struct StateQuota {
     memory: Limit,
     values: Limit,
     has_value_store: AtomicBool,
@@ -93,11 +93,13 @@ impl Default for StateQuota {
 }
 
 impl StateQuota {
-    pub(crate) fn set_limit(&self, limit_bytes: Option<u64>) {
+    /// Sets the limit on the state's memory. `None` means no limit.
+    pub fn set_limit(&self, limit_bytes: Option<u64>) {
         self.memory.set(limit_bytes);
     }
 
-    pub(crate) fn set_value_limit(&self, limit_bytes: Option<u64>) {
+    /// Sets the limit on the total length of the values on disk. `None` means no limit.
+    pub fn set_value_limit(&self, limit_bytes: Option<u64>) {
         self.values.set(limit_bytes);
     }
 

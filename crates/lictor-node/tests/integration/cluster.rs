@@ -215,9 +215,9 @@ async fn get(node: &Node, key: &str) -> Option<String> {
 }
 
 async fn restore(node: &Node, snapshot: &[u8]) {
-    let mut upload = node.upload().unwrap();
+    let mut upload = node.restorer().upload().unwrap();
     upload.write(snapshot).unwrap();
-    node.restore(upload).await.unwrap();
+    node.restorer().restore(None, None, upload).await.unwrap();
 }
 
 fn save_snapshot(node: &Node) -> Vec<u8> {
@@ -261,7 +261,7 @@ async fn concurrent_removals_through_follower_are_serialized() {
         .unwrap()
         .node;
 
-    let removals = (4..9).map(|id| node.remove_member(None, RaftId(id)));
+    let removals = (4..9).map(|id| node.members().remove_member(None, RaftId(id)));
     futures_util::future::try_join_all(removals).await.unwrap();
 
     node.read(Consistency::Default).await.unwrap();
@@ -575,8 +575,19 @@ async fn any_server_handles_operator_requests() {
         min_quorum: 3,
         ..AutopilotConfig::default()
     };
-    assert!(!node.set_autopilot(None, &wanted, Some(1)).await.unwrap());
-    assert!(node.set_autopilot(None, &wanted, Some(0)).await.unwrap());
+    assert!(
+        !node
+            .members()
+            .set_autopilot(None, &wanted, Some(1))
+            .await
+            .unwrap()
+    );
+    assert!(
+        node.members()
+            .set_autopilot(None, &wanted, Some(0))
+            .await
+            .unwrap()
+    );
     for server in &servers {
         server.node.read(Consistency::Consistent).await.unwrap();
         assert_eq!(*server.node.autopilot_config(), wanted);
@@ -585,7 +596,7 @@ async fn any_server_handles_operator_requests() {
     let receive = async {
         // Retry, because a broadcast can be lost when a connection drops.
         loop {
-            node.broadcast(&"hello".into());
+            node.broadcasts().broadcast(&"hello".into());
             if let Ok(message) = tokio::time::timeout(TIMEOUT / 10, broadcasts.recv()).await {
                 break message.unwrap();
             }
@@ -593,7 +604,8 @@ async fn any_server_handles_operator_requests() {
     };
     assert_eq!(tokio::time::timeout(TIMEOUT, receive).await.unwrap(), "hello");
 
-    node.request_leadership_transfer(None, Some(node.raft_id()))
+    node.members()
+        .request_leadership_transfer(None, Some(node.raft_id()))
         .await
         .unwrap();
 
@@ -642,7 +654,7 @@ async fn make_leader(servers: &[Server], at: usize) {
             return true;
         }
         if let Some(leader) = servers.iter().find(|server| server.node.status().is_leader) {
-            leader.node.transfer_leadership(Some(id));
+            leader.node.members().transfer_leadership(Some(id));
         }
         false
     })
@@ -654,7 +666,7 @@ async fn check_consistency(servers: &[Server]) -> ConsistencyReport {
         loop {
             let leader = servers.iter().find(|server| server.node.status().is_leader);
             if let Some(leader) = leader
-                && let Ok(report) = leader.node.check_consistency().await
+                && let Ok(report) = leader.node.consistency_checker().check_consistency().await
             {
                 break report;
             }

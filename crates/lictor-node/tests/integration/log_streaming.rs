@@ -49,7 +49,7 @@ async fn entries_arrive_in_order_and_stream_can_resume() {
     let node = node().await;
     node.propose(set("0")).await.unwrap();
     let start_index = node.view().applied().0;
-    let (mut tail, mut decoder) = (node.tail_log(None).unwrap(), Decoder::default());
+    let (mut tail, mut decoder) = (node.log_tails().tail_log(None).unwrap(), Decoder::default());
     let writes: Vec<_> = (1..=300).map(|n| set(&n.to_string())).collect();
     for write in &writes {
         node.propose(write.clone()).await.unwrap();
@@ -65,7 +65,10 @@ async fn entries_arrive_in_order_and_stream_can_resume() {
     });
     assert!(commands.eq(writes));
     let from = found[200].position;
-    let (mut resumed, mut decoder) = (node.tail_log(Some(from.index)).unwrap(), Decoder::default());
+    let (mut resumed, mut decoder) = (
+        node.log_tails().tail_log(Some(from.index)).unwrap(),
+        Decoder::default(),
+    );
     let rest = records(&mut resumed, &mut decoder, 101, false).await;
     assert!(rest[0].position.matches(&from) && rest[0].position.checksum == from.checksum);
     let entries = |records: &[Record]| {
@@ -80,7 +83,7 @@ async fn entries_arrive_in_order_and_stream_can_resume() {
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_stream_emits_time_marks() {
     let node = node().await;
-    let (mut tail, mut decoder) = (node.tail_log(None).unwrap(), Decoder::default());
+    let (mut tail, mut decoder) = (node.log_tails().tail_log(None).unwrap(), Decoder::default());
 
     let found = records(&mut tail, &mut decoder, 3, true).await;
 
@@ -92,7 +95,7 @@ async fn idle_stream_emits_time_marks() {
 async fn times_bound_each_write_however_late_the_client_reads() {
     let now_ms = || u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
     let node = node().await;
-    let (mut tail, mut decoder) = (node.tail_log(None).unwrap(), Decoder::default());
+    let (mut tail, mut decoder) = (node.log_tails().tail_log(None).unwrap(), Decoder::default());
     let start = records(&mut tail, &mut decoder, 1, true).await[0].position.index;
     let (mut writes, end_ms) = (Vec::new(), now_ms() + 1000);
     while now_ms() < end_ms {
@@ -126,11 +129,11 @@ async fn restore_ends_stream_and_missing_entries_are_unavailable() {
     let mut snapshot = Vec::new();
     node.save().unwrap().write_to(&mut snapshot).unwrap();
     let last = node.view().applied().0;
-    let mut tail = node.tail_log(None).unwrap();
+    let mut tail = node.log_tails().tail_log(None).unwrap();
     let header = tail.next().await.unwrap();
-    let mut upload = node.upload().unwrap();
+    let mut upload = node.restorer().upload().unwrap();
     upload.write(&snapshot).unwrap();
-    node.restore(upload).await.unwrap();
+    node.restorer().restore(None, None, upload).await.unwrap();
 
     let mut decoder = Decoder::default();
     decoder.push(&header);
@@ -140,10 +143,13 @@ async fn restore_ends_stream_and_missing_entries_are_unavailable() {
     while let Some(record) = decoder.next().unwrap() {
         assert_eq!(record.position.index, last);
     }
-    assert_eq!(node.tail_log(Some(last)).map(|_| ()), Err(LogUnavailable));
     assert_eq!(
-        node.tail_log(Some(LogIndex(1_000_000))).map(|_| ()),
+        node.log_tails().tail_log(Some(last)).map(|_| ()),
         Err(LogUnavailable)
     );
-    assert!(node.tail_log(None).is_ok());
+    assert_eq!(
+        node.log_tails().tail_log(Some(LogIndex(1_000_000))).map(|_| ()),
+        Err(LogUnavailable)
+    );
+    assert!(node.log_tails().tail_log(None).is_ok());
 }

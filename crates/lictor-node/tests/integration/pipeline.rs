@@ -311,7 +311,7 @@ async fn renewal_of_expiring_session_fails_fast_on_full_disk() {
     // expiry. If the machine stalls, the renewal may still succeed, so retry.
     let rejected = loop {
         tokio::time::sleep(Duration::from_millis(2100)).await;
-        match node.renew_session(id).await {
+        match node.sessions().renew_session(id, None).await {
             Ok(Some(_)) => {}
             other => break other,
         }

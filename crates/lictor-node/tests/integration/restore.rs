@@ -82,7 +82,7 @@ fn save_snapshot(node: &Node) -> Vec<u8> {
 }
 
 fn upload(node: &Node, snapshot: &[u8]) -> SnapshotUpload {
-    let mut upload = node.upload().unwrap();
+    let mut upload = node.restorer().upload().unwrap();
     snapshot
         .chunks(100)
         .for_each(|chunk| upload.write(chunk).unwrap());
@@ -90,7 +90,7 @@ fn upload(node: &Node, snapshot: &[u8]) -> SnapshotUpload {
 }
 
 async fn restore(node: &Node, snapshot: &[u8]) -> Result<(), RestoreError> {
-    node.restore(upload(node, snapshot)).await
+    node.restorer().restore(None, None, upload(node, snapshot)).await
 }
 
 async fn stop(node: Node) {
@@ -243,11 +243,11 @@ async fn restore_rearms_session_ttls_and_lock_delays() {
     node.propose(destroy(held)).await.unwrap();
     let snapshot = save_snapshot(&node);
     node.propose(destroy(id)).await.unwrap();
-    assert!(node.renew_session(id).await.unwrap().is_none());
+    assert!(node.sessions().renew_session(id, None).await.unwrap().is_none());
 
     restore(&node, &snapshot).await.unwrap();
 
-    assert!(node.renew_session(id).await.unwrap().is_some());
+    assert!(node.sessions().renew_session(id, None).await.unwrap().is_some());
     assert!(!lock(&node, id).await);
     stop(node).await;
 }
@@ -345,7 +345,7 @@ async fn concurrent_uploads_are_limited() {
     let mut uploads = Vec::new();
 
     let rejected = loop {
-        match node.upload() {
+        match node.restorer().upload() {
             Ok(upload) => uploads.push(upload),
             Err(error) => break error,
         }
@@ -354,7 +354,7 @@ async fn concurrent_uploads_are_limited() {
     assert_eq!(rejected.kind(), std::io::ErrorKind::ResourceBusy);
     uploads.pop();
 
-    assert!(node.upload().is_ok());
+    assert!(node.restorer().upload().is_ok());
     drop(uploads);
     stop(node).await;
     assert_eq!(files(dir.path()), 0);

@@ -96,7 +96,7 @@ pub(super) async fn serve(node: &Node, request: Request) -> (Response, Option<bo
         Request::Read(query, mode) => return read(node, &query, mode).await,
         Request::Watch(query, known) => return (watch(node, &query, known).await, None),
         Request::Write(command) => write(node, *command).await,
-        Request::Renew(id) => match node.renew_session(id).await {
+        Request::Renew(id) => match node.sessions().renew_session(id, None).await {
             Ok(session) => Reply::Renewed(session.is_some()),
             Err(error) => error_reply(&error),
         },
@@ -110,7 +110,7 @@ async fn read(node: &Node, query: &Query, mode: ReadMode) -> (Response, Option<b
         ReadMode::Default => Consistency::Default,
         ReadMode::Consistent => Consistency::Consistent,
     };
-    let immediate = node.try_read(consistency).is_some();
+    let immediate = node.reads().try_read(consistency).is_some();
     let response = match node.read(consistency).await {
         Ok(_) => Response::Rows(select(&node.view(), query)),
         Err(_) => Response::Complete(Reply::Rejected),
@@ -163,7 +163,7 @@ async fn write(node: &Node, command: Command) -> Reply {
 }
 
 async fn wait_for_lock(node: &Node, request: LockRequest) -> Reply {
-    let mut attempt = match node.acquire_or_wait(request).await {
+    let mut attempt = match node.lock_queues().acquire_or_wait(None, request).await {
         Ok(attempt) => attempt,
         Err(error) => return error_reply(&error),
     };

@@ -225,7 +225,9 @@ impl World {
                 self.schedule(after, Event::Start(id));
                 Ok(())
             }
-            1 => self.spawn_on(id, |node| Box::pin(async move { node.transfer_leadership(None) })),
+            1 => self.spawn_on(id, |node| {
+                Box::pin(async move { node.members().transfer_leadership(None) })
+            }),
             _ => Ok(()),
         }
     }
@@ -273,7 +275,7 @@ fn set(key: u64, len: usize) -> Command {
 async fn succeeds(node: &Node, probe: Probe) -> bool {
     let command = match probe {
         Probe::Read => return node.read(Consistency::Consistent).await.is_ok(),
-        Probe::Renew => return node.renew_session(NO_SESSION).await.is_ok(),
+        Probe::Renew => return node.sessions().renew_session(NO_SESSION, None).await.is_ok(),
         Probe::Release => Command::KvUnlock(KvUnlock {
             key: format!("{PREFIX}0").into(),
             session: NO_SESSION.to_string(),

@@ -141,7 +141,7 @@ impl World {
         let acknowledged = Arc::clone(&self.lifetimes.acknowledged);
         let (responses, sent) = (Arc::clone(&self.writes.responses), self.now);
         self.run_request(server, |node| async move {
-            match node.renew_session(id).await {
+            match node.sessions().renew_session(id, None).await {
                 Ok(Some(_)) => acknowledged.lock().push((id, now)),
                 Ok(None) => {}
                 Err(error) => {

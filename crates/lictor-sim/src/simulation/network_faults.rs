@@ -151,7 +151,7 @@ pub(super) const LOST_TRANSFER: FaultKind = FaultKind::new("lost transfer", |wor
         Ok(())
     });
     world.with_process(leader, |process| {
-        process.node().transfer_leadership(Some(RaftId(target)));
+        process.node().members().transfer_leadership(Some(RaftId(target)));
     })
 });
 

@@ -49,7 +49,9 @@ pub(super) const TRANSFER: FaultKind = FaultKind::new("transfer", |world, random
     };
     let to = RaftId(world.pick(random));
     world.trace(|| format!("transferring leadership from server {leader} to server {to}"));
-    world.with_process(leader, |process| process.node().transfer_leadership(Some(to)))
+    world.with_process(leader, |process| {
+        process.node().members().transfer_leadership(Some(to));
+    })
 })
 .harmless();
 

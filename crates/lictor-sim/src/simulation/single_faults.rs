@@ -106,7 +106,7 @@ impl World {
                     Ok(())
                 });
             }
-            _ => return self.with_process(id, |process| process.node().transfer_leadership(None)),
+            _ => return self.with_process(id, |process| process.node().members().transfer_leadership(None)),
         }
         Ok(())
     }
@@ -120,7 +120,7 @@ impl World {
         self.schedule(QUICK_RESTART, Event::Start(id));
         self.later(SECOND, random, move |world, _| match world.leader() {
             Some(leader) if leader != id => world.with_process(leader, |process| {
-                process.node().transfer_leadership(Some(RaftId(id)));
+                process.node().members().transfer_leadership(Some(RaftId(id)));
             }),
             _ => Ok(()),
         });

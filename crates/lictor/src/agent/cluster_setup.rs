@@ -47,13 +47,13 @@ impl PendingServer {
             staging_dir: dir.path().join("restore"),
         })?;
         config.acl_primary().inspect(|name| node.set_acl_primary(name));
-        node.configure_autopilot(autopilot(config));
-        node.set_failure_timeout(config.failure_timeout);
-        node.set_reconnect_timeout(config.reconnect_timeout);
+        node.members().configure_autopilot(autopilot(config));
+        node.members().set_failure_timeout(config.failure_timeout);
+        node.members().set_reconnect_timeout(config.reconnect_timeout);
         node.set_session_ttl_min(config.limits.session_ttl_min);
         node.set_tombstone_ttl(config.limits.tombstone_ttl);
-        node.set_state_quota(super::memory_limit::state_quota(config));
-        node.set_value_quota(config.limits.value_quota_bytes);
+        node.quota().set_limit(super::memory_limit::state_quota(config));
+        node.quota().set_value_limit(config.limits.value_quota_bytes);
         raft_kv_demo::check(config, &node, backend.members())?;
         let read_failed = || {
             format!(

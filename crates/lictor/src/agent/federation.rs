@@ -47,7 +47,7 @@ pub(super) fn start(config: &RuntimeConfig, node: &Node, has_port: bool) {
         retry_interval: wan.retry_join.interval,
         attempts_max: Some(wan.retry_join.max).filter(|max| *max > 0),
     };
-    node.start_federation(
+    node.federation().start(
         options,
         RetryJoinAddresses::with_port(&wan.retry_join.addresses, WAN_PORT),
     );

@@ -65,8 +65,8 @@ impl<'a> Reloader<'a> {
         // No step after this point can fail, so a reload is never applied partially.
         self.context.log_level.set(config.log.level);
         self.node.set_slow_threshold(config.log.slow_threshold);
-        self.node.set_state_quota(memory_limit::state_quota(&config));
-        self.node.set_value_quota(config.limits.value_quota_bytes);
+        self.node.quota().set_limit(memory_limit::state_quota(&config));
+        self.node.quota().set_value_limit(config.limits.value_quota_bytes);
         self.http
             .set_options(run::http_options(&config, &self.context.monitors));
         self.http

@@ -64,7 +64,7 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     };
     if config.raft_kv_demo.is_some() {
         let node = node.clone();
-        tokio::spawn(async move { node.advertise_http_address().await });
+        tokio::spawn(async move { node.members().advertise_http_address().await });
     }
     if is_sole_leader(&node, &join_addresses).await? {
         agent.register_self().await?;
@@ -171,6 +171,7 @@ async fn is_sole_leader(node: &Node, join_addresses: &RetryJoinAddresses) -> any
     }
     anyhow::ensure!(
         !node
+            .members()
             .has_other_leader(&join_addresses.resolve_for_startup().await)
             .await,
         "stale data directory: it dates from when this server was the only member, but another \
@@ -228,7 +229,7 @@ async fn run_client(
 async fn stay_registered(node: Node, agent: Agent) {
     register(&node, &agent).await;
     loop {
-        node.leader_changed(node.leader()).await;
+        node.replica().leader_changed(node.leader()).await;
         while node.read(Consistency::Default).await.is_err() {
             tokio::time::sleep(REGISTER_RETRY_INTERVAL).await;
         }

@@ -160,7 +160,7 @@ fn runtime_stats() -> Value {
 
 /// Formats the time since the last contact with the leader as `hashicorp/raft` does.
 fn last_contact(ctx: &RequestContext) -> String {
-    let meta = ctx.api.node.leader_contact();
+    let meta = ctx.api.node.reads().leader_contact();
     match (meta.known_leader, meta.last_contact_ms) {
         (true, 0) => "0".to_owned(),
         (true, ms) => {

@@ -197,7 +197,7 @@ pub(super) async fn remove_entry(
 /// Responds with the lock holder's value or index, as selected by `field`.
 pub(super) async fn holder(ctx: &RequestContext, name: &[u8], field: &[u8]) -> Result<Reply, ModuleError> {
     let node = &ctx.api.node;
-    if node.try_read(Consistency::Default).is_none() {
+    if node.reads().try_read(Consistency::Default).is_none() {
         let read = node.read(Consistency::Default).await;
         read.map_err(|_| EtcdError::new(EtcdErrorCode::DuringElection, ""))?;
     }

@@ -29,7 +29,7 @@ pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     let find = || {
         ctx.authz()
             .can_read(Resource::Key(key))
-            .then(|| ctx.api.node.lock_ending(key))?
+            .then(|| ctx.api.node.session_endings().of_lock(key))?
     };
     let view = FnView {
         index: |_: &State| find().map_or(1, |(ending, _)| ending.index),

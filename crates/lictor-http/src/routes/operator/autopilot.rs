@@ -143,7 +143,7 @@ impl HealthSummary {
 /// Adds autopilot's gauges, which only servers report. A cluster whose leader does not respond is unhealthy.
 pub(crate) async fn add_metrics(encoder: &mut MetricsEncoder, api: &ApiState) {
     let (node, mut servers) = (&api.node, None);
-    let has_leader = node.leader_contact().known_leader;
+    let has_leader = node.reads().leader_contact().known_leader;
     if !node.is_client()
         && has_leader
         && let Ok(Ok(health_report)) = tokio::time::timeout(METRICS_TIMEOUT, node.server_health()).await

@@ -28,7 +28,7 @@ pub(crate) async fn list_ended(ctx: RequestContext) -> Result<Reply, ApiError> {
         index: |state: &State| state.sessions_index().0,
         render: |state: &Arc<State>| {
             let (state, reader) = (Arc::clone(state), ctx.authz().clone());
-            let mut endings = ctx.api.node.session_endings();
+            let mut endings = ctx.api.node.session_endings().list();
             endings.retain(|ending| {
                 let is_wanted = wanted.is_none_or(|id| id == SessionId::from_slice(&ending.id));
                 is_wanted && reader.can_read(Resource::Session(&ending.node))

@@ -41,7 +41,7 @@ pub(super) async fn stream_log(ctx: &RequestContext) -> Result<Reply, ApiError> 
     let slot = ctx.api.admit_backup(ctx.authz())?;
     let shutdown = ctx.api.node.watches().register(&[ApiState::SHUTDOWN_TOPIC])?;
     let node = ctx.api.node.clone();
-    let tail = tokio::task::spawn_blocking(move || node.tail_log(from)).await;
+    let tail = tokio::task::spawn_blocking(move || node.log_tails().tail_log(from)).await;
     let tail = tail.map_err(|error| ApiError::internal(error.to_string()))?;
     let tail = tail.map_err(|cause| ApiError::new(StatusCode::GONE, cause.to_string()))?;
     let (chunks, body) = mpsc::channel(1);

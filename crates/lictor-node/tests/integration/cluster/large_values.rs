@@ -138,9 +138,9 @@ async fn cluster(dir: &Path, is_durable: bool) -> (Vec<ServerSpec>, Vec<Server>,
 }
 
 async fn try_restore(server: &Server, snapshot: &[u8]) -> Result<(), RestoreError> {
-    let mut upload = server.node.upload().unwrap();
+    let mut upload = server.node.restorer().upload().unwrap();
     upload.write(snapshot).unwrap();
-    server.node.restore(upload).await
+    server.node.restorer().restore(None, None, upload).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -229,6 +229,7 @@ async fn server_that_lacks_space_for_a_missed_restore_does_not_lead_and_catches_
     // The request may fail, because the target never starts to serve.
     let _ = servers[0]
         .node
+        .members()
         .request_leadership_transfer(None, Some(spec.id))
         .await;
 
