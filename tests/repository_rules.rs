@@ -41,7 +41,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lictor-discovery", &["lictor-outbound"]),
     ("lictor-archive", &["lictor-acl", "lictor-proto", "lictor-state"]),
     ("lictor-watch", &["lictor-state"]),
-    ("lictor-telemetry", &[]),
+    ("lictor-telemetry", &["lictor-proto"]),
     (
         "lictor-sim",
         &[
@@ -108,6 +108,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-acl",
             "lictor-agent",
             "lictor-auth",
+            "lictor-config",
             "lictor-node",
             "lictor-proto",
             "lictor-query",

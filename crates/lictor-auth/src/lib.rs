@@ -16,11 +16,11 @@ mod name_validation;
 mod resolver;
 mod rule_sources;
 mod secret_comparison;
-mod settings;
 mod token;
 mod token_cache;
 
 pub use foreign_token::stays_in_datacenter;
+pub use lictor_proto::settings::{AclSettings, DownPolicy};
 pub use method::error::{BindingRuleError, ConfigError, LoginError};
 pub use method::identity::Identity;
 pub use method::{AUTH_METHOD_TYPES, Authenticator};
@@ -28,5 +28,4 @@ pub use name_validation::{is_valid_identity_name, is_valid_policy_name, is_valid
 pub use resolver::{TokenResolver, UnknownTokenHook};
 pub use rule_sources::{RuleSource, SourcedRule, TokenPermissions};
 pub use secret_comparison::Secret;
-pub use settings::{AclSettings, DownPolicy};
 pub use token::{ResolvedToken, TokenError, is_expired, now_ns};

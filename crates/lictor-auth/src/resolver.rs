@@ -10,6 +10,7 @@ use lictor_acl::{Access as Level, DefaultPolicy, Policy as Rules, Resource as Ki
 use lictor_agent::TokenKind;
 use lictor_node::NodeReader;
 use lictor_proto::builtin_acl::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID};
+use lictor_proto::settings::{AclSettings, DownPolicy};
 use lictor_proto::v1::{AclPolicyRow, AclTokenRow};
 use lictor_proto::{Sha256, go_compat};
 use lictor_state::State;
@@ -17,7 +18,6 @@ use parking_lot::RwLock;
 
 use crate::rule_sources::RuleSource;
 use crate::secret_comparison::Secret;
-use crate::settings::{AclSettings, DownPolicy};
 use crate::token::{Permissions, ResolvedToken, TokenError, is_expired};
 use crate::token_cache::{RulesDigest, TokenCache};
 

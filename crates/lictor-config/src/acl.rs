@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use lictor_proto::settings::{AclSettings, DownPolicy};
+
 use crate::merged_config::MergedConfig;
 use crate::resolve_settings::{Result, invalid};
-use crate::runtime_config::{AclConfig, AgentTokens, DownPolicy, RuntimeConfig};
+use crate::runtime_config::{AgentTokens, RuntimeConfig};
 
 /// Returns the agent's own tokens. As in Consul, they apply even if ACLs are disabled here, because the servers may have
 /// them enabled.
@@ -38,7 +40,7 @@ pub(crate) fn resolve_tokens(merged: &MergedConfig) -> AgentTokens {
 }
 
 /// Returns the ACL settings, or `None` if ACLs are disabled.
-pub(crate) fn resolve_acl(merged: &MergedConfig) -> Result<Option<AclConfig>> {
+pub(crate) fn resolve_acl(merged: &MergedConfig) -> Result<Option<AclSettings>> {
     // As in Consul, setting `acl_datacenter` enables ACLs by default.
     let has_acl_datacenter = merged.text("acl_datacenter").is_some();
     if !merged.flag("acl.enabled").unwrap_or(has_acl_datacenter) {
@@ -65,14 +67,15 @@ pub(crate) fn resolve_acl(merged: &MergedConfig) -> Result<Option<AclConfig>> {
         some => some,
     };
     let key_list_policy = merged.flag("acl.enable_key_list_policy");
-    Ok(Some(AclConfig {
+    Ok(Some(AclSettings {
         default_allow: allows_by_default,
         enable_key_list_policy: key_list_policy
             .or(merged.flag("acl_enable_key_list_policy"))
             .unwrap_or(false),
         initial_management: management,
+        bootstrap_reset: merged.path("data_dir").map(|dir| dir.join("acl-bootstrap-reset")),
         persist_tokens: merged.is_enabled("acl.enable_token_persistence"),
-        cache_ttl: cache_ttl(merged)?,
+        token_ttl: cache_ttl(merged)?,
         down_policy: match &*text("acl.down_policy", "acl_down_policy") {
             "allow" => DownPolicy::Allow,
             "deny" => DownPolicy::Deny,
@@ -136,7 +139,7 @@ mod tests {
 
     use super::*;
 
-    fn read(merged: &Value) -> std::result::Result<AclConfig, String> {
+    fn read(merged: &Value) -> std::result::Result<AclSettings, String> {
         let merged = MergedConfig::new(
             merged
                 .as_object()
@@ -156,7 +159,7 @@ mod tests {
             (json!({"enabled": true, "policy_ttl": "60s", "role_ttl": "7s"}), 7),
         ] {
             let acl_config = read(&json!({ "acl": acl })).expect("configuration should be valid");
-            assert_eq!(acl_config.cache_ttl, Duration::from_secs(seconds), "{acl}");
+            assert_eq!(acl_config.token_ttl, Duration::from_secs(seconds), "{acl}");
         }
     }
 

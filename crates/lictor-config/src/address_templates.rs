@@ -124,7 +124,7 @@ mod tests {
         assert_eq!(config.advertise_addr.to_string(), "127.0.0.1");
         assert_eq!(config.join_bind_addr.to_string(), "127.0.0.1");
         assert_eq!(
-            format!("{:?}", config.dns.recursors),
+            format!("{:?}", config.dns.settings.recursors),
             "[127.0.0.1:53, 127.0.0.1:54]"
         );
         let http: Vec<_> = config.http.iter().map(ToString::to_string).collect();

@@ -57,12 +57,8 @@ const SOA: &[Key] = &[
     key("retry", Int, "RETRY field of the SOA record, in seconds").default("600").reloadable(),
 ];
 
-/// Settings of the DNS interface. Unless noted, a field holds the `dns_config` key of the same name.
+/// Settings of the DNS interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "each bool is an independent key in Consul's configuration"
-)]
 pub struct DnsConfig {
     /// The addresses to bind, each for UDP and TCP. Empty if the port is disabled.
     pub addresses: Vec<SocketAddr>,
@@ -72,40 +68,64 @@ pub struct DnsConfig {
     pub domain: String,
     /// `alt_domain`, without leading and trailing dots.
     pub alt_domain: Option<String>,
-    /// The resolved addresses of `recursors`.
-    pub recursors: Vec<SocketAddr>,
-    /// Whether `recursor_strategy` is `random`.
-    pub shuffle_recursors: bool,
-    /// Timeout of a query to one recursor.
-    pub recursor_timeout: Duration,
-    /// Whether any server may respond from its own state.
+    /// The settings that a reload can change.
+    pub settings: DnsSettings,
+}
+
+/// The DNS settings that a reload can change. Fields are named after their configuration keys.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each field is an independent configuration setting"
+)]
+pub struct DnsSettings {
+    /// Whether a server may read its own state without confirming that it is current.
     pub allow_stale: bool,
-    /// Time without contact with the leader after which stale reads end, or zero for no limit.
+    /// Time without contact with the leader after which stale reads end. Zero means no limit.
     pub max_stale: Duration,
-    /// Whether a client agent repeats its last answer while no server is available.
+    /// Whether a client agent repeats its last answer while no server is available. Implies `allow_stale`.
     pub use_cache: bool,
-    /// Maximum age of such an answer, or zero for no limit.
+    /// Maximum age of such an answer. Zero means no limit.
     pub cache_max_age: Duration,
-    /// Whether a warning hides an instance.
+    /// Whether a check in the warning state hides an instance.
     pub only_passing: bool,
     /// Whether results from other datacenters have their WAN addresses, also in the HTTP API.
     pub translate_wan_addrs: bool,
-    /// TTL of node records.
+    /// TTL of the records of nodes, `addr` names and name servers.
     pub node_ttl: Duration,
-    /// TTLs by service name or prefix, in lower case.
+    /// TTLs by service name in lower case. A key that ends with `*` is a prefix.
     pub service_ttl: BTreeMap<String, Duration>,
-    /// Maximum number of answers in a UDP response without EDNS.
+    /// Maximum number of answers in a UDP response of 512 bytes. Values above 8 count as 8.
     pub udp_answer_limit: usize,
-    /// Maximum number of addresses in a response, or 0 for no limit.
+    /// Maximum number of addresses in a response. Zero means no limit.
     pub a_record_limit: usize,
-    /// Whether a trimmed response has the TC flag.
+    /// Whether a response from which answers were dropped has the TC flag.
     pub enable_truncate: bool,
-    /// Whether names are written without compression.
+    /// Whether names are written in full, without compression pointers.
     pub disable_compression: bool,
-    /// Whether node metadata is sent in the additional section.
+    /// Whether node metadata is sent as TXT records in the additional section.
     pub enable_additional_node_meta_txt: bool,
-    /// The SOA record's `refresh`, `retry`, `expire` and `min_ttl`, in that order and in seconds.
-    pub soa: [u32; 4],
+    /// The timers of the SOA record.
+    pub soa: Soa,
+    /// The DNS servers to which queries for other domains are forwarded.
+    pub recursors: Vec<SocketAddr>,
+    /// Whether recursors are tried in random order instead of the configured one.
+    pub shuffle_recursors: bool,
+    /// Timeout of a query to one recursor.
+    pub recursor_timeout: Duration,
+}
+
+/// The timers of the SOA record, in seconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Soa {
+    /// The REFRESH field.
+    pub refresh: u32,
+    /// The RETRY field.
+    pub retry: u32,
+    /// The EXPIRE field.
+    pub expire: u32,
+    /// How long resolvers may cache a negative response.
+    pub min_ttl: u32,
 }
 
 pub(crate) fn resolve_dns(merged: &MergedConfig) -> Result<DnsConfig> {
@@ -115,15 +135,21 @@ pub(crate) fn resolve_dns(merged: &MergedConfig) -> Result<DnsConfig> {
     } else {
         Some(DEFAULT_PORT)
     };
-    let is_enabled = |name: &str| merged.is_enabled(&format!("dns_config.{name}"));
-    let duration = |name: &str| merged.duration(&format!("dns_config.{name}"));
-    let count = |name: &str| merged.number(&format!("dns_config.{name}"), (0, usize::MAX >> 1));
-    let soa = |name: &str| merged.number(&format!("dns_config.soa.{name}"), (0, u32::MAX));
     Ok(DnsConfig {
         addresses: addresses(merged, port)?,
         is_port_configured,
         domain: domain(merged, "domain")?.unwrap_or_else(|| "consul".to_owned()),
         alt_domain: domain(merged, "alt_domain")?,
+        settings: settings(merged)?,
+    })
+}
+
+fn settings(merged: &MergedConfig) -> Result<DnsSettings> {
+    let is_enabled = |name: &str| merged.is_enabled(&format!("dns_config.{name}"));
+    let duration = |name: &str| merged.duration(&format!("dns_config.{name}"));
+    let count = |name: &str| merged.number(&format!("dns_config.{name}"), (0, usize::MAX >> 1));
+    let soa = |name: &str| merged.number(&format!("dns_config.soa.{name}"), (0, u32::MAX));
+    Ok(DnsSettings {
         recursors: recursors(merged)?,
         shuffle_recursors: match merged.text("dns_config.recursor_strategy").unwrap_or_default() {
             "sequential" => false,
@@ -150,7 +176,12 @@ pub(crate) fn resolve_dns(merged: &MergedConfig) -> Result<DnsConfig> {
         enable_truncate: is_enabled("enable_truncate"),
         disable_compression: is_enabled("disable_compression"),
         enable_additional_node_meta_txt: is_enabled("enable_additional_node_meta_txt"),
-        soa: [soa("refresh")?, soa("retry")?, soa("expire")?, soa("min_ttl")?],
+        soa: Soa {
+            refresh: soa("refresh")?,
+            retry: soa("retry")?,
+            expire: soa("expire")?,
+            min_ttl: soa("min_ttl")?,
+        },
     })
 }
 
@@ -248,13 +279,17 @@ mod tests {
     fn defaults_are_those_of_consul() {
         let dns = read(&json!({})).unwrap();
 
+        let (settings, soa) = (&dns.settings, dns.settings.soa);
         assert_eq!(texts(&dns.addresses), ["127.0.0.1:8600"]);
+        assert_eq!((&*dns.domain, settings.udp_answer_limit), ("consul", 3));
         assert_eq!(
-            (&*dns.domain, dns.udp_answer_limit, dns.soa),
-            ("consul", 3, [3600, 600, 86_400, 0])
+            [soa.refresh, soa.retry, soa.expire, soa.min_ttl],
+            [3600, 600, 86_400, 0]
         );
-        assert!(dns.allow_stale && dns.enable_additional_node_meta_txt && dns.recursors.is_empty());
-        assert!(!dns.is_port_configured && !dns.enable_truncate);
+        assert!(
+            settings.allow_stale && settings.enable_additional_node_meta_txt && settings.recursors.is_empty()
+        );
+        assert!(!dns.is_port_configured && !settings.enable_truncate);
     }
 
     #[test]
@@ -298,7 +333,7 @@ mod tests {
             "[::3]:54",
             "127.0.0.1:55",
         ];
-        assert_eq!(texts(&dns.recursors), expected);
+        assert_eq!(texts(&dns.settings.recursors), expected);
     }
 
     #[test]

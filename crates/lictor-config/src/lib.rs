@@ -36,17 +36,15 @@ mod tls;
 mod watches;
 
 pub use addr::{ListenAddr, connectable_addr, parse_host_port, resolve_host_port};
-pub use dns::DnsConfig;
+pub use dns::{DnsConfig, DnsSettings, Soa};
 pub use duration::{ParseDurationError, parse_duration};
 pub use error::{ConfigError, SourceLocation};
 pub use load::{ConfigFormat, ConfigSources, DefinitionValidators, InvalidDefinition};
 pub use runtime_config::{
-    AclConfig, AgentTokens, AuditConfig, AutopilotSettings, DataDir, DownPolicy, KeyPairFiles, Limits,
-    LogFileSettings, LogSettings, PeerAuthKeys, PeerTls, Ports, RaftKvDemoConfig, RateLimitMode,
-    RequestLimits, RequestSettings, RetryJoin, RuntimeConfig, StatusFiles, StorageSettings, TlsFiles,
-    WanSettings,
+    AgentTokens, AuditConfig, DataDir, KeyPairFiles, Limits, LogFileSettings, LogSettings, PeerAuthKeys,
+    PeerTls, Ports, RaftKvDemoConfig, RequestSettings, RetryJoin, RuntimeConfig, StatusFiles,
+    StorageSettings, TlsFiles, WanSettings,
 };
-pub use telemetry::TelemetrySettings;
 pub use tls::{CertificateLoadError, read_pem};
 pub use watches::{
     HandlerCommand, ResponseKind, WatchConfig, WatchHandler, WatchParams, WatchParamsError, WatchQuery,

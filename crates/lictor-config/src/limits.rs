@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use lictor_proto::limits;
+use lictor_proto::settings::{RateLimitMode, RequestLimits};
 
 use crate::merged_config::MergedConfig;
 use crate::resolve_settings::{Result, VALUE_MAX_BYTES, invalid};
-use crate::runtime_config::{Limits, RateLimitMode, RequestLimits};
+use crate::runtime_config::Limits;
 
 /// Upper bound for `limits.txn_max_ops`. All operations of a transaction are applied in one step, so a larger
 /// transaction would delay other writes for too long.

@@ -13,6 +13,7 @@ use tracing::level_filters::LevelFilter;
 
 use lictor_peer::IDENTITY_TEXT_MAX_BYTES;
 use lictor_proto::limits;
+use lictor_proto::settings::AutopilotConfig;
 
 use crate::addr::{
     ListenAddr, default_advertise_ip, parse_host_port, parse_ip, parse_listen, resolve_host_port,
@@ -20,7 +21,7 @@ use crate::addr::{
 use crate::error::ConfigError;
 use crate::merged_config::MergedConfig;
 use crate::runtime_config::{
-    AutopilotSettings, DataDir, LogSettings, Ports, RequestSettings, RetryJoin, RuntimeConfig, WanSettings,
+    DataDir, LogSettings, Ports, RequestSettings, RetryJoin, RuntimeConfig, WanSettings,
 };
 use crate::tls;
 use crate::watches::WatchConfig;
@@ -393,13 +394,14 @@ fn allowed_hosts(names: Vec<String>) -> Result<Vec<String>> {
     }
 }
 
-fn autopilot(merged: &MergedConfig) -> Result<AutopilotSettings> {
-    Ok(AutopilotSettings {
+fn autopilot(merged: &MergedConfig) -> Result<AutopilotConfig> {
+    Ok(AutopilotConfig {
         cleanup_dead_servers: merged.is_enabled("autopilot.cleanup_dead_servers"),
         last_contact_threshold: merged.duration("autopilot.last_contact_threshold")?,
         max_trailing_logs: merged.number("autopilot.max_trailing_logs", (0, u64::MAX))?,
         min_quorum: merged.number("autopilot.min_quorum", (0, 99))?,
         server_stabilization_time: merged.duration("autopilot.server_stabilization_time")?,
+        ..AutopilotConfig::default()
     })
 }
 
@@ -559,10 +561,10 @@ mod tests {
     use std::path::PathBuf;
     use std::time::Duration;
 
+    use lictor_proto::settings::RateLimitMode;
     use serde_json::json;
 
     use super::*;
-    use crate::runtime_config::RateLimitMode;
 
     fn dev(value: &Value) -> std::result::Result<RuntimeConfig, String> {
         let map = value.as_object().expect("value should be a JSON object").clone();

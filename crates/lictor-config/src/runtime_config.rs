@@ -10,6 +10,7 @@ use http::header::{HeaderMap, HeaderValue};
 use ipnet::IpNet;
 use lictor_peer::{KeyPolicy, TlsPolicy};
 use lictor_proto::HostPort;
+use lictor_proto::settings::{AclSettings, AutopilotConfig, RequestLimits, ScrubSettings, TelemetrySettings};
 use rustls::CipherSuite;
 use serde_json::Value;
 
@@ -17,7 +18,6 @@ use crate::addr::ListenAddr;
 use crate::dns::DnsConfig;
 use crate::merged_config::MergedConfig;
 use crate::schema::{self, Support};
-use crate::telemetry::TelemetrySettings;
 use crate::watches::WatchConfig;
 
 /// The complete, validated configuration of an agent.
@@ -90,7 +90,7 @@ pub struct RuntimeConfig {
     /// Whether request paths may contain non-printable characters.
     pub allow_unprintable_paths: bool,
     /// ACL settings, or `None` if ACLs are disabled.
-    pub acl: Option<AclConfig>,
+    pub acl: Option<AclSettings>,
     /// The agent's own ACL tokens (`acl.tokens`).
     pub tokens: AgentTokens,
     /// Audit log settings, or `None` if audit logging is disabled.
@@ -109,7 +109,7 @@ pub struct RuntimeConfig {
     /// Factor from 1 to 10 by which the Raft timeouts are multiplied.
     pub raft_multiplier: u32,
     /// Autopilot settings.
-    pub autopilot: AutopilotSettings,
+    pub autopilot: AutopilotConfig,
     /// The silence after which a member is declared failed, as derived from `gossip_lan`. The server enforces a minimum.
     pub failure_timeout: Duration,
     /// Time after the failure of a client agent at which its node is deregistered, or zero for the default. On a client agent,
@@ -247,47 +247,6 @@ pub struct PeerTls {
     pub auto_encrypt_ttl: Duration,
 }
 
-/// ACL settings (the `acl` block).
-#[derive(Clone, Default)]
-pub struct AclConfig {
-    /// Whether a request that matches no rule is allowed.
-    pub default_allow: bool,
-    /// Whether listing keys requires the `list` permission.
-    pub enable_key_list_policy: bool,
-    /// Secret ID of the management token that is created at startup, or empty for none.
-    pub initial_management: String,
-    /// Whether tokens set through the API are persisted across restarts.
-    pub persist_tokens: bool,
-    /// How long a client agent caches a resolved token.
-    pub cache_ttl: Duration,
-    /// How a client agent authorizes requests while no server is reachable.
-    pub down_policy: DownPolicy,
-}
-
-/// How a client agent authorizes requests while it cannot resolve tokens (`acl.down_policy`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum DownPolicy {
-    /// Allows all requests.
-    Allow,
-    /// Denies all requests.
-    Deny,
-    /// Uses cached tokens even after their TTL has expired.
-    #[default]
-    ExtendCache,
-    /// Like `ExtendCache`, but uses an expired cached token immediately instead of waiting for a server to
-    /// resolve it again.
-    AsyncCache,
-}
-
-impl fmt::Debug for AclConfig {
-    /// Formats the ACL settings without the token secrets.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AclConfig")
-            .field("default_allow", &self.default_allow)
-            .finish_non_exhaustive()
-    }
-}
-
 /// The secret IDs of the agent's own tokens, by token kind. The `Debug` output omits the secrets.
 #[derive(Clone, Default)]
 pub struct AgentTokens(pub BTreeMap<&'static str, String>);
@@ -345,32 +304,6 @@ pub struct RequestSettings {
     pub use_cache: bool,
 }
 
-/// Request rate limits of this agent (`limits.request_limits` and `limits.rpc_rate`).
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct RequestLimits {
-    /// How requests above the rate limits are handled.
-    pub mode: RateLimitMode,
-    /// Maximum reads per second, or `None` for no limit.
-    pub read_rate: Option<f64>,
-    /// Maximum writes per second, or `None` for no limit.
-    pub write_rate: Option<f64>,
-    /// Maximum requests for cluster state per second from this agent's HTTP clients, or `None` for no limit.
-    pub rpc_rate: Option<f64>,
-    /// Number of requests in a burst above `rpc_rate`.
-    pub rpc_max_burst: u32,
-}
-
-/// How requests above the rate limits are handled.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RateLimitMode {
-    /// Rates are neither measured nor limited.
-    Disabled,
-    /// Excess requests are served and logged.
-    Permissive,
-    /// Excess requests are rejected and logged.
-    Enforcing,
-}
-
 /// The settings for the values that a server keeps on disk (`storage`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StorageSettings {
@@ -378,10 +311,8 @@ pub struct StorageSettings {
     pub large_value_min_bytes: usize,
     /// Capacity of the cache in bytes. If `None`, the server derives it from its memory limit.
     pub value_cache_bytes: Option<usize>,
-    /// Length of the values that the scrub reads per second. 0 disables the scrub.
-    pub scrub_bytes_per_second: u64,
-    /// Least time between the starts of two scrubs.
-    pub scrub_interval: Duration,
+    /// The pace of the scrub.
+    pub scrub: ScrubSettings,
 }
 
 /// Configurable size, rate and time limits.
@@ -420,21 +351,6 @@ pub struct Limits {
     pub check_output_max_size: usize,
     /// Maximum delay before a check's changed output is synced to the catalog while its status is unchanged.
     pub check_update_interval: Duration,
-}
-
-/// Autopilot settings (the `autopilot` block).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AutopilotSettings {
-    /// Whether a server is removed after the failure timeout.
-    pub cleanup_dead_servers: bool,
-    /// Maximum time without contact with the leader before a server is unhealthy.
-    pub last_contact_threshold: Duration,
-    /// Maximum number of Raft log entries by which a healthy server may lag behind the leader.
-    pub max_trailing_logs: u64,
-    /// Number of servers below which dead servers are not removed.
-    pub min_quorum: u32,
-    /// Time for which a new server must be healthy before it is promoted to voter.
-    pub server_stabilization_time: Duration,
 }
 
 /// The addresses and join settings for the `raft-kv-demo` command, which emulates a node of the separate

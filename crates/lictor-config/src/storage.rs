@@ -1,5 +1,7 @@
 //! Resolves the `storage` settings.
 
+use lictor_proto::settings::ScrubSettings;
+
 use crate::merged_config::MergedConfig;
 use crate::resolve_settings::Result;
 use crate::runtime_config::StorageSettings;
@@ -15,8 +17,10 @@ pub(crate) fn resolve_storage(merged: &MergedConfig) -> Result<StorageSettings> 
             .int(CACHE)
             .map(|_| merged.number(CACHE, (0, MAX_BYTES)))
             .transpose()?,
-        scrub_bytes_per_second: merged.number("storage.scrub_bytes_per_second", (0, MAX_BYTES as u64))?,
-        scrub_interval: merged.duration("storage.scrub_interval")?,
+        scrub: ScrubSettings {
+            bytes_per_second: merged.number("storage.scrub_bytes_per_second", (0, MAX_BYTES as u64))?,
+            interval: merged.duration("storage.scrub_interval")?,
+        },
     })
 }
 

@@ -1,6 +1,6 @@
 //! Defines and resolves the `telemetry` settings.
 
-use std::time::Duration;
+use lictor_proto::settings::{MetricNames, TelemetrySettings};
 
 use crate::merged_config::MergedConfig;
 use crate::resolve_settings::Result;
@@ -44,29 +44,6 @@ pub(crate) const KEYS: &[Key] = &[
     silent("retry_failed_connection"),
 ];
 
-/// The names of metrics, and the servers that they are sent to (the `telemetry` block).
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TelemetrySettings {
-    /// Replaces `consul` at the start of metric names. May be empty.
-    pub metrics_prefix: String,
-    /// The host name to include in the names of gauges, if any.
-    pub hostname: Option<String>,
-    /// Prefixes of metric names, each with whether it allows or blocks a metric.
-    pub prefix_filter: Vec<(String, bool)>,
-    /// Whether a metric that matches no prefix is exported.
-    pub filter_default: bool,
-    /// The configured `prometheus_retention_time`, or zero.
-    pub prometheus_retention: Duration,
-    /// Address of a statsd server.
-    pub statsd_address: Option<String>,
-    /// Address of a statsite server.
-    pub statsite_address: Option<String>,
-    /// Address of a `DogStatsD` server.
-    pub dogstatsd_address: Option<String>,
-    /// Tags to add to every metric that is sent to `DogStatsD`.
-    pub dogstatsd_tags: Vec<String>,
-}
-
 /// As in Consul, a malformed filter rule or address does not prevent the agent from starting.
 pub(crate) fn resolve(merged: &MergedConfig, warnings: &mut Vec<String>) -> Result<TelemetrySettings> {
     let mut prefix_filter = Vec::new();
@@ -92,10 +69,12 @@ pub(crate) fn resolve(merged: &MergedConfig, warnings: &mut Vec<String>) -> Resu
         .value("telemetry.metrics_prefix")
         .and_then(|prefix| prefix.as_str());
     Ok(TelemetrySettings {
-        metrics_prefix: metrics_prefix.unwrap_or("consul").to_owned(),
-        hostname,
-        prefix_filter,
-        filter_default: merged.is_enabled("telemetry.filter_default"),
+        names: MetricNames {
+            prefix: metrics_prefix.unwrap_or("consul").to_owned(),
+            hostname,
+            filter: prefix_filter,
+            filter_default: merged.is_enabled("telemetry.filter_default"),
+        },
         prometheus_retention,
         statsd_address,
         statsite_address,

@@ -52,10 +52,10 @@ pub use federation::table::{
     DATACENTERS_MAX, DatacenterRefused, FederationTable, OTHER_CLUSTER_MESSAGE, present_servers,
 };
 pub use follower_lag::FollowerLag;
+pub use lictor_proto::settings::AutopilotConfig;
 pub use membership::agent_heartbeats::{AGENT_ALIVE_WITHIN, AgentHeartbeats, UNREGISTERED_AGENTS_MAX};
 pub use membership::autopilot::{
-    AutopilotConfig, MemberRequest, deregister_command, describe_promotion_blocker, leave_command,
-    updated_member,
+    MemberRequest, deregister_command, describe_promotion_blocker, leave_command, updated_member,
 };
 pub use membership::cluster_membership::{ClusterMembership, UnsupportedClusterVersion, address};
 pub use membership::health::{

@@ -21,7 +21,7 @@ use crate::records::RecordBuilder;
 use crate::recursor::{Forwarded, Recursors};
 use crate::request::{Client, Request};
 use crate::response::{Additional, Response};
-use crate::settings::Settings;
+use crate::settings::{Settings, max_stale_ms};
 
 /// The service under which the servers are registered.
 const SERVERS_SERVICE: &str = "consul";
@@ -404,7 +404,7 @@ impl Exchange<'_> {
             ..
         } = self.handler;
         lookup.token = catalog.token();
-        lookup.max_stale_ms = self.settings.max_stale_ms();
+        lookup.max_stale_ms = max_stale_ms(self.settings);
         let count_refusal = |error: &LookupError| {
             if matches!(error, LookupError::Busy) {
                 metrics

@@ -13,7 +13,7 @@ use lictor_telemetry::LogLimiter;
 use crate::catalog::{Found, Instance};
 use crate::name;
 use crate::response::{Additional, Response};
-use crate::settings::{Settings, ttl_secs};
+use crate::settings::{Settings, ttl_of_service, ttl_secs};
 
 /// Maximum number of servers in the NS records, as in Consul.
 const NAME_SERVERS_MAX: usize = 3;
@@ -121,7 +121,7 @@ impl RecordBuilder<'_> {
         let Some(service) = instances.first().and_then(|first| first.service.as_ref()) else {
             return without_instances(found);
         };
-        let ttl = (found.ttl_secs).unwrap_or_else(|| self.settings.ttl_of_service(&service.service));
+        let ttl = (found.ttl_secs).unwrap_or_else(|| ttl_of_service(self.settings, &service.service));
         if self.record_type == RecordType::SRV {
             return self.srv(&instances, ttl);
         }

@@ -28,16 +28,12 @@ mod tests;
 mod wire;
 
 pub use ipnet::IpNet;
-pub use lictor_auth::{AclSettings, DownPolicy};
 pub use lictor_http_transport::{HttpsConfig, Listener};
-pub use lictor_metrics::Telemetry;
-pub use lictor_telemetry::MetricNames;
 pub use request::api_options::{Monitor, Options};
 pub use request::audit::{Audit, AuditSettings, AuditSink};
 pub use request::cors::Cors;
 pub use request::limits::Limits;
 pub use request::origin_check::AllowedHosts;
-pub use request::rate_limit::{RequestLimits, RequestMode};
 pub use routes::agent::metrics::MetricsDumper;
 pub use server::other_datacenter::X_TRANSLATE_ADDRESSES;
 pub use server::{Api, Handle, serve};

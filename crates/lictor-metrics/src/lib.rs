@@ -7,13 +7,14 @@ mod node_gauges;
 mod process;
 mod requests;
 mod sampler;
-mod settings;
 mod statsd_sinks;
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwapOption;
 use lictor_node::{NodeReader, QueueStats};
+use lictor_proto::settings::TelemetrySettings;
 use lictor_telemetry::{HostnameUse, MetricKind, MetricsEncoder};
 
 use self::process::ProcessStats;
@@ -21,7 +22,6 @@ pub use self::process::parse_kib;
 pub use self::requests::{
     RequestLabels, RequestMetrics, RouteLabel, UNMATCHED_ROUTE, WaitingRequest, start_timer,
 };
-pub use self::settings::Telemetry;
 
 /// The interval over which Consul aggregates its metrics.
 pub const INTERVAL: Duration = Duration::from_secs(10);
@@ -32,7 +32,10 @@ pub trait Source: Sync {
     fn node(&self) -> &NodeReader;
 
     /// Returns the current settings, which a reload can change.
-    fn settings(&self) -> Telemetry;
+    fn settings(&self) -> TelemetrySettings;
+
+    /// Returns the expiry of the HTTPS certificate (`https`) and of its CAs (`https_ca`), in Unix seconds.
+    fn https_expiries(&self) -> BTreeMap<&'static str, i64>;
 
     /// Adds the counters, histograms and cheap gauges that the node does not have.
     fn add_activity(&self, encoder: &mut MetricsEncoder);
@@ -121,7 +124,7 @@ async fn add_status(encoder: &mut MetricsEncoder, source: &impl Source) -> Proce
         .unwrap_or_default();
     node_gauges::add_state(encoder, source.node());
     node_gauges::add_usage(encoder, source.node());
-    node_gauges::add_certificates(encoder, source.node(), source.settings());
+    node_gauges::add_certificates(encoder, source);
     source.add_status(encoder).await;
     encoder.gauge(
         "consul.runtime.alloc_bytes",

@@ -6,7 +6,7 @@ use lictor_node::{NodeReader, QueueStats};
 use lictor_state::WatchScope;
 use lictor_telemetry::{MetricKind, MetricsEncoder};
 
-use crate::Telemetry;
+use crate::Source;
 
 /// Adds Consul's usage gauges, which only servers report. Consul 1.14 has two names for each.
 pub(crate) fn add_usage(encoder: &mut MetricsEncoder, node: &NodeReader) {
@@ -62,13 +62,13 @@ pub(crate) fn add_usage(encoder: &mut MetricsEncoder, node: &NodeReader) {
 
 /// Adds the time until each of the agent's certificates expires.
 #[expect(clippy::cast_precision_loss, reason = "Unix times are far below 2^53")]
-pub(crate) fn add_certificates(encoder: &mut MetricsEncoder, node: &NodeReader, settings: Telemetry) {
+pub(crate) fn add_certificates(encoder: &mut MetricsEncoder, source: &impl Source) {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs() as f64;
-    let mut expiries = settings.https_expiries;
-    expiries.extend(node.certificate_expiries());
+    let mut expiries = source.https_expiries();
+    expiries.extend(source.node().certificate_expiries());
     let help = "Seconds until a certificate or CA of this agent expires. Negative once it has expired.";
     let all = encoder.family(MetricKind::Gauge, "lictor.tls.certificate_expiry_seconds", help);
     for (certificate, expires_at) in &expiries {

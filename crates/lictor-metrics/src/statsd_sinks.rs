@@ -4,12 +4,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use lictor_proto::settings::TelemetrySettings;
 use lictor_telemetry::{HostnameUse, MetricsEncoder, StatsdDialect};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpStream, UdpSocket, UnixDatagram};
 use tokio::time::Instant;
-
-use crate::Telemetry;
 
 /// Maximum size of a datagram, which avoids IP fragmentation. Only a single longer line exceeds it.
 const DATAGRAM_MAX_BYTES: usize = 1400;
@@ -28,7 +27,7 @@ pub(crate) enum Protocol {
 }
 
 impl Protocol {
-    pub(crate) fn address(self, settings: &Telemetry) -> Option<&str> {
+    pub(crate) fn address(self, settings: &TelemetrySettings) -> Option<&str> {
         match self {
             Self::Statsd => settings.statsd_address.as_deref(),
             Self::Statsite => settings.statsite_address.as_deref(),
@@ -60,7 +59,7 @@ impl Sink {
         }
     }
 
-    pub(crate) async fn send(&mut self, batch: &MetricsEncoder, settings: &Telemetry) {
+    pub(crate) async fn send(&mut self, batch: &MetricsEncoder, settings: &TelemetrySettings) {
         let Some(address) = self.protocol.address(settings) else {
             return;
         };
@@ -162,9 +161,9 @@ mod tests {
         let _server = UnixDatagram::bind(&path).unwrap();
         let mut batch = MetricsEncoder::default();
         batch.gauges("size", "", "n", std::iter::repeat_n(("x", 1), 200_000));
-        let settings = Telemetry {
+        let settings = TelemetrySettings {
             dogstatsd_address: Some(format!("unix://{}", path.display())),
-            ..Telemetry::default()
+            ..TelemetrySettings::default()
         };
         let mut sink = Sink::new(Protocol::DogStatsd);
         tokio::time::pause();

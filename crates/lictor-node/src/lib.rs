@@ -104,6 +104,5 @@ pub use snapshot::restore_error::RestoreError;
 pub use snapshot::staging_dir::SnapshotUpload;
 pub use state_hash_check::ConsistencyReport;
 pub use transport::peer_transport::PeerTransport;
-pub use value_repair::scrub::ScrubSettings;
 pub use write::Precondition;
 pub use write::identity::{OutgoingWrite, RequestWrite, WriteIdentity};

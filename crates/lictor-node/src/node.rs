@@ -19,6 +19,7 @@ use lictor_core::{
     AclConfig, BootstrapStore, CheckpointStore, Event, JoinSettings, ProposeError, Role, deregister_command,
 };
 use lictor_peer::Peers;
+use lictor_proto::settings::ScrubSettings;
 use lictor_proto::v1::{BootstrapRecord, SessionRow};
 use lictor_proto::{Command, RaftId, SessionId};
 use lictor_raft::{Config, LogStore, MemLog};
@@ -45,7 +46,7 @@ use crate::session::RenewalAuthorizer;
 use crate::session::endings::run_ending_merges;
 use crate::state_hash_check::run_consistency_checks;
 use crate::subsystem_wiring::Subsystems;
-use crate::value_repair::scrub::{ScrubSettings, run_scrubber};
+use crate::value_repair::scrub::run_scrubber;
 use crate::write::Precondition;
 use crate::write::pending_proposals::ResultDetail;
 

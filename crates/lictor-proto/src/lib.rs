@@ -1,5 +1,5 @@
-//! Types shared by all Lictor crates: IDs, indexes, limits, and the commands of the Raft log with their
-//! encoding. This crate performs no I/O and never reads a clock.
+//! Types shared by all Lictor crates: IDs, indexes, limits, settings, and the commands of the Raft log with
+//! their encoding. This crate performs no I/O and never reads a clock.
 //!
 //! ```text
 //! HTTP request ──> Command ──encode──> Raft Entry.data ──decode──> Command ──> lictor_state::State::apply
@@ -14,6 +14,7 @@ mod ids;
 mod json_splitter;
 pub mod limits;
 pub mod lock_session_name;
+pub mod settings;
 mod sha256;
 
 /// Protobuf messages that `make proto` generates from `proto/lictor/v1/`, where they are documented.

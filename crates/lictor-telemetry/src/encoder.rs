@@ -7,7 +7,7 @@ mod statsd;
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-pub use self::names::{HostnameUse, MetricNames};
+pub use self::names::HostnameUse;
 pub use self::statsd::StatsdDialect;
 use crate::{DurationHistogram, HistogramSnapshot, SizeHistogram};
 

@@ -22,7 +22,7 @@ pub mod request_trace;
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-pub use encoder::{HostnameUse, MetricFamily, MetricKind, MetricNames, MetricsEncoder, StatsdDialect};
+pub use encoder::{HostnameUse, MetricFamily, MetricKind, MetricsEncoder, StatsdDialect};
 pub use histogram::{DurationHistogram, HistogramSnapshot, SizeHistogram};
 pub use log_limiter::{LogLimiter, SubjectLogLimiter};
 pub use request_trace::RequestTrace;

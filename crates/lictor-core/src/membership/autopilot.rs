@@ -11,7 +11,7 @@ mod requests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use lictor_proto::v1::{AutopilotRow, Deregister, MembersContext, ServerRow, SilentNode};
+use lictor_proto::v1::{Deregister, MembersContext, ServerRow, SilentNode};
 use lictor_proto::{Command, RaftId};
 use lictor_raft::{DiskStatus, MemberChange, PeerProgress, ProposalId, ReplicationState};
 
@@ -28,75 +28,6 @@ pub(crate) use requests::Requests;
 /// Minimum number of voters that remain after a dead voter is removed. Fewer voters tolerate no failure, and keep fewer
 /// replicas of the data.
 const CLEANUP_VOTERS_MIN: usize = 3;
-
-/// Autopilot settings, as in Consul.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AutopilotConfig {
-    /// Whether a server is removed from the cluster after the failure timeout.
-    pub cleanup_dead_servers: bool,
-    /// Maximum time since the last contact with the leader for a server to count as healthy.
-    pub last_contact_threshold: Duration,
-    /// Maximum number of entries by which a healthy server may trail the commit index.
-    pub max_trailing_logs: u64,
-    /// Minimum number of voters that must remain after a dead server is removed. At least three always remain.
-    pub min_quorum: u32,
-    /// Time that a learner must stay healthy before it is promoted to voter.
-    pub server_stabilization_time: Duration,
-    /// Consul Enterprise's `RedundancyZoneTag`, which is stored and has no effect.
-    pub redundancy_zone_tag: String,
-    /// Consul Enterprise's `DisableUpgradeMigration`, which is stored and has no effect.
-    pub disable_upgrade_migration: bool,
-    /// Consul Enterprise's `UpgradeVersionTag`, which is stored and has no effect.
-    pub upgrade_version_tag: String,
-}
-
-impl Default for AutopilotConfig {
-    fn default() -> Self {
-        Self {
-            cleanup_dead_servers: true,
-            last_contact_threshold: Duration::from_millis(200),
-            max_trailing_logs: 250,
-            min_quorum: 0,
-            server_stabilization_time: Duration::from_secs(10),
-            redundancy_zone_tag: String::new(),
-            disable_upgrade_migration: false,
-            upgrade_version_tag: String::new(),
-        }
-    }
-}
-
-impl From<&AutopilotRow> for AutopilotConfig {
-    fn from(row: &AutopilotRow) -> Self {
-        Self {
-            cleanup_dead_servers: row.cleanup_dead_servers,
-            last_contact_threshold: Duration::from_nanos(row.last_contact_threshold_nanos),
-            max_trailing_logs: row.max_trailing_logs,
-            min_quorum: row.min_quorum,
-            server_stabilization_time: Duration::from_nanos(row.server_stabilization_time_nanos),
-            redundancy_zone_tag: row.redundancy_zone_tag.clone(),
-            disable_upgrade_migration: row.disable_upgrade_migration,
-            upgrade_version_tag: row.upgrade_version_tag.clone(),
-        }
-    }
-}
-
-impl From<&AutopilotConfig> for AutopilotRow {
-    fn from(config: &AutopilotConfig) -> Self {
-        let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        Self {
-            cleanup_dead_servers: config.cleanup_dead_servers,
-            last_contact_threshold_nanos: nanos(config.last_contact_threshold),
-            max_trailing_logs: config.max_trailing_logs,
-            min_quorum: config.min_quorum,
-            server_stabilization_time_nanos: nanos(config.server_stabilization_time),
-            redundancy_zone_tag: config.redundancy_zone_tag.clone(),
-            disable_upgrade_migration: config.disable_upgrade_migration,
-            upgrade_version_tag: config.upgrade_version_tag.clone(),
-            create_index: 0,
-            modify_index: 0,
-        }
-    }
-}
 
 /// The result of one autopilot run.
 #[derive(Debug, Default)]

@@ -1,5 +1,6 @@
 //! HTTP API settings that can be replaced at run time, on a configuration reload.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,14 +9,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::HeaderMap;
 use ipnet::IpNet;
-use lictor_auth::AclSettings;
-use lictor_metrics::Telemetry;
+use lictor_proto::settings::{AclSettings, RequestLimits, TelemetrySettings};
 use tokio::sync::mpsc;
 use tracing::level_filters::LevelFilter;
 
 use super::cors::Cors;
 use super::origin_check::AllowedHosts;
-use super::rate_limit::RequestLimits;
 
 /// Settings that control the API's behaviour.
 #[derive(Debug, Clone, Default)]
@@ -64,7 +63,9 @@ pub struct Options {
     /// Whether to also serve the compatibility API for clients of Raft-KV-Demo, another Raft-based KV store.
     pub raft_kv_demo: bool,
     /// The names of metrics, and the servers that they are sent to.
-    pub telemetry: Telemetry,
+    pub telemetry: TelemetrySettings,
+    /// The expiry of the HTTPS certificate (`https`) and of its CAs (`https_ca`), in Unix seconds, for the metrics.
+    pub https_expiries: BTreeMap<&'static str, i64>,
     /// Source of log lines for `/v1/agent/monitor`. If `None`, that endpoint returns an error.
     pub monitor: Option<Monitor>,
     /// The fields of `DebugConfig` in `/v1/agent/self` that describe the listeners, in Consul's form.

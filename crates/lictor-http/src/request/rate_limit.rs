@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use hyper::StatusCode;
 use hyper::header::HeaderName;
+use lictor_proto::settings::{RateLimitMode, RequestLimits};
 use lictor_telemetry::Counter;
 
 use crate::response::error::ApiError;
@@ -14,33 +15,6 @@ use crate::response::error::ApiError;
 pub(crate) const X_ABOVE_RPC_RATE: HeaderName = HeaderName::from_static("x-lictor-above-rpc-rate");
 /// Burst capacity of `request_limits`, in seconds at the configured rate, as in Consul.
 const BURST_SECONDS: f64 = 10.0;
-
-/// Request rate limits for this agent. The default has none.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct RequestLimits {
-    /// How requests above `read_rate` or `write_rate` are treated.
-    pub mode: RequestMode,
-    /// Maximum reads per second that a server executes. `None` means unlimited.
-    pub read_rate: Option<f64>,
-    /// Maximum writes per second that a server executes. `None` means unlimited.
-    pub write_rate: Option<f64>,
-    /// Maximum requests for cluster state per second from this agent's own API clients. `None` means unlimited.
-    pub rpc_rate: Option<f64>,
-    /// Number of requests by which a burst may exceed `rpc_rate`.
-    pub rpc_max_burst: u32,
-}
-
-/// How requests above a rate limit are treated.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum RequestMode {
-    /// The limits are ignored.
-    #[default]
-    Disabled,
-    /// Excess requests are counted but still served.
-    Permissive,
-    /// Excess requests are counted and rejected.
-    Enforcing,
-}
 
 /// The limit of `request_limits` that a request counts against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,19 +42,6 @@ struct TokenBucket {
 /// Returns the error for a request above `rpc_rate`: 429 without a body, as in Consul.
 pub(crate) fn rpc_rate_exceeded() -> ApiError {
     ApiError::too_many("limits.rpc_rate", "")
-}
-
-impl RequestLimits {
-    /// Returns whether any limit applies.
-    pub(crate) fn is_enabled(&self) -> bool {
-        self.mode != RequestMode::Disabled || self.rpc_rate.is_some()
-    }
-
-    /// Returns whether `read_rate` or `write_rate` is in effect. The permissive mode counts too: it must see the same
-    /// requests as the enforcing mode, in order to report which ones that mode would reject.
-    pub(crate) fn limits_server(&self) -> bool {
-        self.mode != RequestMode::Disabled && self.read_rate.or(self.write_rate).is_some()
-    }
 }
 
 impl RateLimiter {
@@ -116,11 +77,11 @@ impl RateLimiter {
                 "limits.request_limits.write_rate",
             ),
         };
-        let rate = rate.filter(|_| limits.mode != RequestMode::Disabled);
+        let rate = rate.filter(|_| limits.mode != RateLimitMode::Disabled);
         if rate.is_none_or(|rate| bucket.try_acquire(rate, rate * BURST_SECONDS)) {
             return Ok(());
         }
-        let is_enforced = limits.mode == RequestMode::Enforcing;
+        let is_enforced = limits.mode == RateLimitMode::Enforcing;
         tracing::debug!(?class, is_enforced, "request rate exceeds limits.request_limits");
         if !is_enforced {
             Ok(())
@@ -193,7 +154,7 @@ mod tests {
     use super::RateClass::{Read, Write};
     use super::*;
 
-    fn limits(mode: RequestMode) -> RequestLimits {
+    fn limits(mode: RateLimitMode) -> RequestLimits {
         RequestLimits {
             mode,
             read_rate: Some(0.5),
@@ -204,7 +165,7 @@ mod tests {
 
     #[test]
     fn burst_is_allowed_then_rejected_with_consul_errors() {
-        let (limiter, limits) = (RateLimiter::default(), limits(RequestMode::Enforcing));
+        let (limiter, limits) = (RateLimiter::default(), limits(RateLimitMode::Enforcing));
         let read = || limiter.admit(&limits, Read, || true);
 
         assert!((0..5).all(|_| read().is_ok()));
@@ -217,7 +178,7 @@ mod tests {
 
     #[test]
     fn permissive_mode_counts_and_disabled_mode_does_not() {
-        for (mode, expected) in [(RequestMode::Permissive, 4), (RequestMode::Disabled, 0)] {
+        for (mode, expected) in [(RateLimitMode::Permissive, 4), (RateLimitMode::Disabled, 0)] {
             let limiter = RateLimiter::default();
 
             assert!((0..9).all(|_| limiter.admit(&limits(mode), Read, || true).is_ok()));

@@ -4,10 +4,11 @@
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
+use lictor_proto::settings::{RateLimitMode, RequestLimits};
 use tokio::net::TcpStream;
 
 use super::{TestServer, wait_until};
-use crate::{Limits, RequestLimits, RequestMode};
+use crate::Limits;
 
 #[tokio::test]
 async fn malformed_requests_are_rejected_and_server_keeps_running() {
@@ -241,7 +242,7 @@ async fn connections_per_client_are_limited() {
 #[tokio::test]
 async fn requests_above_rate_limit_are_rejected() {
     let request_limits = RequestLimits {
-        mode: RequestMode::Enforcing,
+        mode: RateLimitMode::Enforcing,
         read_rate: Some(0.3),
         write_rate: Some(0.0),
         ..RequestLimits::default()

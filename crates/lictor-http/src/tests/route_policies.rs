@@ -8,6 +8,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use lictor_http_transport::Caller;
+use lictor_proto::settings::{RateLimitMode, RequestLimits};
 use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 
@@ -16,7 +17,7 @@ use crate::request::context::Verb;
 use crate::request::route::Route;
 use crate::routes::route_table::{DEMO_ROUTES, ROUTES};
 use crate::server::request_dispatch;
-use crate::{Api, Audit, AuditSettings, Handle, Limits, Options, RequestLimits, RequestMode};
+use crate::{Api, Audit, AuditSettings, Handle, Limits, Options};
 
 /// The path parameter of each request. It is a valid ID, key and name.
 const PARAM: &str = "5ec2e700-0000-4000-8000-000000000000";
@@ -223,7 +224,7 @@ async fn audit_log_has_every_write_and_every_read_of_secrets() {
 #[tokio::test]
 async fn rate_limits_apply_to_every_request_for_cluster_state_except_renewals() {
     let no_requests = RequestLimits {
-        mode: RequestMode::Enforcing,
+        mode: RateLimitMode::Enforcing,
         read_rate: Some(0.0),
         write_rate: Some(0.0),
         ..RequestLimits::default()

@@ -8,6 +8,7 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use lictor_proto::settings::ScrubSettings;
 use lictor_state::{KvRow, ScrubCursor, ValueError};
 
 use crate::clock::now;
@@ -24,15 +25,6 @@ const TICK: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The retries pause after this many failures, so that many lost values cause little traffic.
 const RETRY_FAILURES_MAX: usize = 16;
-
-/// The pace of the scrub.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ScrubSettings {
-    /// The length of the values that are read per second. 0 disables the scrub, but not repairs.
-    pub bytes_per_second: u64,
-    /// The least time between the starts of two scrubs.
-    pub interval: Duration,
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Condition {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use lictor_node::ScrubSettings;
+use lictor_proto::settings::ScrubSettings;
 use lictor_raft::SplitMix;
 use lictor_state::{
     CachePolicy, KvRow, LARGE_VALUE_MIN_BYTES, MemValueStore, ScrubCursor, ValueError, ValueLoader,

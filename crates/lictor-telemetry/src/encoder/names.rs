@@ -1,19 +1,8 @@
 //! Applies Consul's `telemetry` settings to the names of metrics: the prefix, the host name and the filter.
 
-use super::{MetricFamily, MetricKind, MetricsEncoder};
+use lictor_proto::settings::MetricNames;
 
-/// Decides which metrics are exported, and under which names.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MetricNames {
-    /// Replaces `consul` at the start of a name. If it is empty, the names have no prefix.
-    pub prefix: String,
-    /// The host name that follows the prefix in the names of Consul's gauges, if any.
-    pub hostname: Option<String>,
-    /// Prefixes of dotted names, each with whether it allows or blocks a metric. The longest match decides.
-    pub filter: Vec<(String, bool)>,
-    /// Whether a metric that matches no prefix is exported.
-    pub filter_default: bool,
-}
+use super::{MetricFamily, MetricKind, MetricsEncoder};
 
 /// How an output format uses [`MetricNames::hostname`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,48 +15,36 @@ pub enum HostnameUse {
     Both,
 }
 
-impl Default for MetricNames {
-    fn default() -> Self {
-        Self {
-            prefix: "consul".to_owned(),
-            hostname: None,
-            filter: Vec::new(),
-            filter_default: true,
-        }
-    }
+fn is_exported(names: &MetricNames, name: &str) -> bool {
+    let matches = names.filter.iter().filter(|(prefix, _)| name.starts_with(prefix));
+    // As in Consul, a prefix that is both allowed and blocked is blocked.
+    let longest = matches.max_by_key(|(prefix, is_allowed)| (prefix.len(), !is_allowed));
+    longest.map_or(names.filter_default, |(_, is_allowed)| *is_allowed)
 }
 
-impl MetricNames {
-    fn allows(&self, name: &str) -> bool {
-        let matches = self.filter.iter().filter(|(prefix, _)| name.starts_with(prefix));
-        // As in Consul, a prefix that is both allowed and blocked is blocked.
-        let longest = matches.max_by_key(|(prefix, is_allowed)| (prefix.len(), !is_allowed));
-        longest.map_or(self.filter_default, |(_, is_allowed)| *is_allowed)
-    }
-
-    /// Returns the names under which `family` is exported.
-    fn of(&self, family: &MetricFamily, hostname_use: HostnameUse) -> Vec<String> {
-        let full_name = |hostname: &str| match family.name.strip_prefix("consul.") {
-            Some(rest) if family.kind == MetricKind::Gauge => join(&[&self.prefix, hostname, rest]),
-            Some(rest) => join(&[&self.prefix, rest]),
-            None => family.name.to_string(),
-        };
-        let (plain, with_host) = (
-            full_name(""),
-            full_name(self.hostname.as_deref().unwrap_or_default()),
-        );
-        let candidates = match hostname_use {
-            HostnameUse::Omitted => vec![(self.allows(&with_host), plain)],
-            HostnameUse::Both if plain != with_host => {
-                vec![(self.allows(&plain), plain), (self.allows(&with_host), with_host)]
-            }
-            HostnameUse::Included | HostnameUse::Both => vec![(self.allows(&with_host), with_host)],
-        };
-        let candidates = candidates.into_iter();
-        candidates
-            .filter_map(|(is_allowed, name)| is_allowed.then_some(name))
-            .collect()
-    }
+/// Returns the names under which `family` is exported.
+fn exported_names(names: &MetricNames, family: &MetricFamily, hostname_use: HostnameUse) -> Vec<String> {
+    let full_name = |hostname: &str| match family.name.strip_prefix("consul.") {
+        Some(rest) if family.kind == MetricKind::Gauge => join(&[&names.prefix, hostname, rest]),
+        Some(rest) => join(&[&names.prefix, rest]),
+        None => family.name.to_string(),
+    };
+    let (plain, with_host) = (
+        full_name(""),
+        full_name(names.hostname.as_deref().unwrap_or_default()),
+    );
+    let allows = |name: &str| is_exported(names, name);
+    let candidates = match hostname_use {
+        HostnameUse::Omitted => vec![(allows(&with_host), plain)],
+        HostnameUse::Both if plain != with_host => {
+            vec![(allows(&plain), plain), (allows(&with_host), with_host)]
+        }
+        HostnameUse::Included | HostnameUse::Both => vec![(allows(&with_host), with_host)],
+    };
+    let candidates = candidates.into_iter();
+    candidates
+        .filter_map(|(is_allowed, name)| is_allowed.then_some(name))
+        .collect()
 }
 
 fn join(parts: &[&str]) -> String {
@@ -80,8 +57,7 @@ impl MetricsEncoder {
     #[must_use]
     pub fn renamed(&self, names: &MetricNames, hostname_use: HostnameUse) -> Self {
         let families = self.families.iter().flat_map(|family| {
-            names
-                .of(family, hostname_use)
+            exported_names(names, family, hostname_use)
                 .into_iter()
                 .map(|name| MetricFamily {
                     name: name.into(),

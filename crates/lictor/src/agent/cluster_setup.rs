@@ -4,11 +4,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail};
 use lictor_config::RuntimeConfig;
-use lictor_node::{
-    AutopilotConfig, BootstrapStore as _, ClusterMembership, Identity, JoinSettings, Node, NodeOptions,
-    ScrubSettings,
-};
+use lictor_node::{BootstrapStore as _, ClusterMembership, Identity, JoinSettings, Node, NodeOptions};
 use lictor_peer::{ClusterId, Peers};
+use lictor_proto::settings::ScrubSettings;
 use lictor_proto::v1::{BootstrapRecord, NodeRow};
 use lictor_store::DataDir;
 use uuid::Uuid;
@@ -47,7 +45,7 @@ impl PendingServer {
             staging_dir: dir.path().join("restore"),
         })?;
         config.acl_primary().inspect(|name| node.set_acl_primary(name));
-        node.configure_autopilot(autopilot(config));
+        node.configure_autopilot(config.autopilot.clone());
         node.set_failure_timeout(config.failure_timeout);
         node.set_reconnect_timeout(config.reconnect_timeout);
         node.set_session_ttl_min(config.limits.session_ttl_min);
@@ -105,10 +103,7 @@ impl PendingServer {
             peers,
             join_addresses: RetryJoinAddresses::new(config),
             raft,
-            scrub: ScrubSettings {
-                bytes_per_second: config.storage.scrub_bytes_per_second,
-                interval: config.storage.scrub_interval,
-            },
+            scrub: config.storage.scrub,
             backend,
         })
     }
@@ -271,18 +266,6 @@ pub(super) fn identity(config: &RuntimeConfig, dir: &DataDir) -> Identity {
         http_address: raft_kv_demo
             .map(|raft_kv_demo| raft_kv_demo.haddr.to_string())
             .unwrap_or_default(),
-    }
-}
-
-fn autopilot(config: &RuntimeConfig) -> AutopilotConfig {
-    let settings = &config.autopilot;
-    AutopilotConfig {
-        cleanup_dead_servers: settings.cleanup_dead_servers,
-        last_contact_threshold: settings.last_contact_threshold,
-        max_trailing_logs: settings.max_trailing_logs,
-        min_quorum: settings.min_quorum,
-        server_stabilization_time: settings.server_stabilization_time,
-        ..AutopilotConfig::default()
     }
 }
 

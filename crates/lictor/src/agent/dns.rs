@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use lictor_agent::Agent;
 use lictor_config::DnsConfig;
-use lictor_dns::{Acl, Handler, Listener, Server, Settings, Soa};
+use lictor_dns::{Acl, Handler, Listener, Server};
 use lictor_node::Node;
 
 use super::startup::StartContext;
@@ -47,46 +47,17 @@ pub(super) fn start(
     let config = &context.config.dns;
     let acl = Acl {
         tokens: Arc::clone(agent.tokens()),
-        settings: super::run::http_options(&context.config, &context.monitors).acl,
+        settings: context.config.acl.clone(),
     };
     let handler = Handler::new(
         node.clone(),
         Some(acl),
         &config.domain,
         config.alt_domain.as_deref(),
-        settings(config),
+        config.settings.clone(),
     )?;
     for listener in &listeners {
         tracing::info!(address = %listener.address(), domain = config.domain, "serving DNS");
     }
     Server::start(listeners, handler).context("failed to start the DNS server")
-}
-
-/// Returns the settings that a reload can change.
-pub(super) fn settings(config: &DnsConfig) -> Settings {
-    let [refresh, retry, expire, min_ttl] = config.soa;
-    Settings {
-        allow_stale: config.allow_stale,
-        max_stale: config.max_stale,
-        use_cache: config.use_cache,
-        cache_max_age: config.cache_max_age,
-        only_passing: config.only_passing,
-        translate_wan_addrs: config.translate_wan_addrs,
-        node_ttl: config.node_ttl,
-        service_ttl: config.service_ttl.clone(),
-        udp_answer_limit: config.udp_answer_limit,
-        a_record_limit: config.a_record_limit,
-        enable_truncate: config.enable_truncate,
-        disable_compression: config.disable_compression,
-        enable_additional_node_meta_txt: config.enable_additional_node_meta_txt,
-        soa: Soa {
-            refresh,
-            retry,
-            expire,
-            min_ttl,
-        },
-        recursors: config.recursors.clone(),
-        shuffle_recursors: config.shuffle_recursors,
-        recursor_timeout: config.recursor_timeout,
-    }
 }

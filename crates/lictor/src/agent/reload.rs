@@ -7,7 +7,7 @@ use lictor_node::Node;
 
 use super::listeners::{self, TlsConfigSender};
 use super::startup::StartContext;
-use super::{dns, memory_limit, peer_security, run};
+use super::{memory_limit, peer_security, run};
 
 /// The components that a reload updates, and the configuration with which they were started.
 pub(super) struct Reloader<'a> {
@@ -71,7 +71,7 @@ impl<'a> Reloader<'a> {
             .set_options(run::http_options(&config, &self.context.monitors));
         self.http
             .set_connections_per_client(run::connections_per_client(&config));
-        self.dns.handler().set_settings(dns::settings(&config.dns));
+        self.dns.handler().set_settings(config.dns.settings.clone());
         self.context.watches.apply(&config, &self.context.control);
         let running = &self.context.config;
         super::member_settings::publish(self.node, self.agent, running, &config);

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use lictor_agent::{Agent, CheckDefinition, Definitions, Secret, ServiceDefinition, TokenKind, TokenMap};
 use lictor_cli::CONSUL_VERSION;
-use lictor_config::{self as config, DefinitionValidators, InvalidDefinition, RuntimeConfig};
-use lictor_http::{AclSettings, Api, Audit, AuditSettings, Cors, DownPolicy, Limits, Listener, Monitor};
+use lictor_config::{DefinitionValidators, InvalidDefinition, RuntimeConfig};
+use lictor_http::{Api, Audit, AuditSettings, Cors, Limits, Listener, Monitor};
 use lictor_node::{Consistency, Node};
 use lictor_proto::RaftId;
 use lictor_store::{DataDir, DirIdentity};
@@ -412,7 +412,7 @@ fn audit(config: &RuntimeConfig) -> anyhow::Result<Option<Audit>> {
 /// Returns the options of the HTTP API for this configuration.
 pub(super) fn http_options(config: &RuntimeConfig, monitors: &Monitors) -> lictor_http::Options {
     let (monitors, mut response_headers) = (monitors.clone(), config.response_headers.clone());
-    if config.dns.translate_wan_addrs {
+    if config.dns.settings.translate_wan_addrs {
         response_headers.extend(
             "true"
                 .parse()
@@ -421,12 +421,12 @@ pub(super) fn http_options(config: &RuntimeConfig, monitors: &Monitors) -> licto
         );
     }
     lictor_http::Options {
-        translate_wan_addrs: config.dns.translate_wan_addrs,
+        translate_wan_addrs: config.dns.settings.translate_wan_addrs,
         indent_json: config.dev,
         response_headers: Arc::new(response_headers),
         blocked_prefixes: config.block_endpoints.clone(),
         allow_write_from: config.allow_write_http_from.clone(),
-        request_limits: request_limits(config.limits.request_limits),
+        request_limits: config.limits.request_limits,
         hold_timeout: Some(config.requests.hold_timeout),
         discovery_max_stale: config.requests.discovery_max_stale,
         ignores_cached: !config.requests.use_cache,
@@ -436,25 +436,11 @@ pub(super) fn http_options(config: &RuntimeConfig, monitors: &Monitors) -> licto
         ui_enabled: config.ui,
         ui_content_path: config.ui_path.clone(),
         allow_unprintable_paths: config.allow_unprintable_paths,
-        acl: config.acl.as_ref().map(|acl| AclSettings {
-            default_allow: acl.default_allow,
-            enable_key_list_policy: acl.enable_key_list_policy,
-            initial_management: acl.initial_management.clone(),
-            bootstrap_reset: match &config.data_dir {
-                config::DataDir::Persistent(path) => Some(path.join("acl-bootstrap-reset")),
-                config::DataDir::Temporary => None,
-            },
-            token_ttl: acl.cache_ttl,
-            down_policy: match acl.down_policy {
-                config::DownPolicy::Allow => DownPolicy::Allow,
-                config::DownPolicy::Deny => DownPolicy::Deny,
-                config::DownPolicy::ExtendCache => DownPolicy::ExtendCache,
-                config::DownPolicy::AsyncCache => DownPolicy::AsyncCache,
-            },
-        }),
+        acl: config.acl.clone(),
         raft_kv_demo: config.raft_kv_demo.is_some(),
         debug_config: listeners::debug_config(config),
-        telemetry: super::telemetry::settings(config),
+        telemetry: config.telemetry.clone(),
+        https_expiries: super::member_settings::https_expiries(config),
         monitor: Some(Monitor::new(move |level, is_json| monitors.watch(level, is_json))),
     }
 }
@@ -480,21 +466,5 @@ fn limits(config: &RuntimeConfig) -> Limits {
         handshake_timeout: config.limits.https_handshake_timeout,
         drain_timeout: config.limits.leave_drain_time,
         ..defaults
-    }
-}
-
-/// Converts the configured request rate limits to the HTTP server's type. They apply to all API clients
-/// combined.
-fn request_limits(limits: config::RequestLimits) -> lictor_http::RequestLimits {
-    lictor_http::RequestLimits {
-        mode: match limits.mode {
-            config::RateLimitMode::Disabled => lictor_http::RequestMode::Disabled,
-            config::RateLimitMode::Permissive => lictor_http::RequestMode::Permissive,
-            config::RateLimitMode::Enforcing => lictor_http::RequestMode::Enforcing,
-        },
-        read_rate: limits.read_rate,
-        write_rate: limits.write_rate,
-        rpc_rate: limits.rpc_rate,
-        rpc_max_burst: limits.rpc_max_burst,
     }
 }

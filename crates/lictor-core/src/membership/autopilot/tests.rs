@@ -9,7 +9,7 @@ use prost::Message as _;
 
 use super::*;
 use crate::membership::health::NodeKind;
-use crate::{FAILURE_TIMEOUT_MIN, MonitoredNodes};
+use crate::{AutopilotConfig, FAILURE_TIMEOUT_MIN, MonitoredNodes};
 
 const COMMIT: LogIndex = LogIndex(7);
 const REQUEST: ProposalId = ProposalId(1);

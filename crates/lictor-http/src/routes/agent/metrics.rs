@@ -1,12 +1,14 @@
 //! Handler for `GET /v1/agent/metrics`, and the metrics that the API contributes to `lictor-metrics`.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use hyper::header::HeaderValue;
-use lictor_metrics::{INTERVAL, Source, Telemetry};
+use lictor_metrics::{INTERVAL, Source};
 use lictor_node::{NodeReader, QueueStats};
+use lictor_proto::settings::TelemetrySettings;
 use lictor_telemetry::{MetricKind, MetricsEncoder};
 
 use super::info::authorize_agent_read;
@@ -58,8 +60,12 @@ impl Source for ApiState {
         &self.node
     }
 
-    fn settings(&self) -> Telemetry {
+    fn settings(&self) -> TelemetrySettings {
         self.options().telemetry.clone()
+    }
+
+    fn https_expiries(&self) -> BTreeMap<&'static str, i64> {
+        self.options().https_expiries.clone()
     }
 
     fn add_activity(&self, encoder: &mut MetricsEncoder) {
