@@ -33,52 +33,127 @@ pub struct QueueStats {
     pub rejected: Option<u64>,
 }
 
-/// Counters and histograms updated by the pipeline threads and by request handlers.
+/// Declares [`Metrics`] and its export. Each row is one metric, in the order of export, and has:
+///
+/// * the field and its type, or only the field if an earlier row exports it under another name;
+/// * the function that encodes the field, with the metric's name and help.
+macro_rules! metrics {
+    ($($field:ident $(: $kind:ty)? => $encode:ident($name:literal, $help:literal);)+) => {
+        /// Counters and histograms updated by the pipeline threads and by request handlers.
+        #[derive(Debug, Default)]
+        pub(crate) struct Metrics {
+            $($(pub(crate) $field: $kind,)?)+
+            /// Exported with the [`QueueStats`] of the Raft thread.
+            pub(crate) inbox_dropped: Counter,
+            pub(crate) entry_timings: EntryTimingRing,
+            pub(crate) slow: SlowOps,
+            was_candidate: AtomicBool,
+            was_follower: AtomicBool,
+            /// Raft ID of the last known leader; 0 before the first.
+            last_leader: AtomicU64,
+            /// The last term in which this server was the leader.
+            last_led_term: AtomicU64,
+        }
+
+        impl Metrics {
+            /// Encodes the counters and histograms.
+            pub(crate) fn encode(&self, encoder: &mut MetricsEncoder) {
+                $($encode(encoder, $name, $help, &self.$field);)+
+            }
+        }
+    };
+}
+
+metrics! {
+    proposals: Counter => counter("consul.raft.apply",
+        "Total number of commands that this server proposed to Raft as leader.");
+    proposal_batch: SizeHistogram => sizes("lictor.raft.proposal_batch_size",
+        "Number of commands proposed to Raft in one batch.");
+    elections: Counter => counter("consul.raft.state.candidate",
+        "Total number of times that this server became a candidate in a Raft election.");
+    elections_won: Counter => counter("consul.raft.state.leader",
+        "Total number of times that this server became the Raft leader.");
+    leader_changes: Counter => counter("lictor.raft.leader_changes_total",
+        "Total number of Raft leader changes that this server observed.");
+    messages_received: Counter => counter("lictor.raft.messages_received_total",
+        "Total number of Raft messages received from other servers.");
+    read_index_requests: Counter => counter("consul.raft.verify_leader",
+        "Total number of ReadIndex requests started to serve linearizable reads.");
+    read_index_reads: Counter => counter("lictor.raft.reads_total",
+        "Total number of reads that waited for a ReadIndex request.");
+    became_follower: Counter => counter("consul.raft.state.follower",
+        "Total number of times that this server became a Raft follower.");
+    commit: DurationHistogram => seconds("lictor.raft.commit_duration_seconds",
+        "Time from appending an entry on the leader to the start of its apply, sampled once per batch.");
+
+    commit => milliseconds("consul.raft.commitTime",
+        "Time in milliseconds from appending an entry on the leader to the start of its apply.");
+    follower_contact: DurationHistogram => milliseconds("consul.raft.leader.lastContact",
+        "Time in milliseconds since the leader heard from each other voter, sampled once a second.");
+    leader_log_sync: DurationHistogram => milliseconds("consul.raft.leader.dispatchLog",
+        "Time in milliseconds to write and fsync one batch of the Raft log on the leader.");
+    follower_log_sync: DurationHistogram => milliseconds("consul.raft.rpc.appendEntries.storeLogs",
+        "Time in milliseconds to write and fsync one batch of the Raft log on a follower.");
+    log_sync: DurationHistogram => milliseconds("consul.raft.boltdb.storeLogs",
+        "Time in milliseconds to write and fsync one batch of the Raft log, which is in RocksDB.");
+    apply: DurationHistogram => milliseconds("consul.raft.fsm.apply",
+        "Time in milliseconds to apply one batch of committed entries.");
+    checkpoint_flush: DurationHistogram => milliseconds("consul.raft.snapshot.persist",
+        "Time in milliseconds to flush the state checkpoint to disk.");
+    snapshot_fetch: DurationHistogram => milliseconds("consul.raft.rpc.installSnapshot",
+        "Time in milliseconds to fetch and load a Raft snapshot from the leader.");
+    consistent_reads: DurationHistogram => milliseconds("consul.rpc.consistentRead",
+        "Time in milliseconds that a consistent read waited for the confirmation of the leader.");
+    follower_round_trips: PeerDurations => by_peer("consul.raft.replication.heartbeat",
+        "Round-trip time in milliseconds of the leader's latest ping to a follower, sampled once a second.");
+
+    log_batches: Counter => counter("consul.raft.wal.log_appends",
+        "Total number of batches appended to the Raft log.");
+    log_entries: Counter => counter("consul.raft.wal.log_entries_written",
+        "Total number of entries appended to the Raft log.");
+    log_bytes: Counter => counter("consul.raft.wal.log_entry_bytes_written",
+        "Total size in bytes of the entries appended to the Raft log.");
+    log_sync => seconds("lictor.raft.log_sync_duration_seconds",
+        "Time to write and fsync one batch of the Raft log.");
+
+    apply => seconds("lictor.apply.duration_seconds",
+        "Time to apply one batch of committed entries and publish the new state.");
+    commands: CommandCounters => by_command("lictor.apply.commands_total",
+        "Total number of commands applied on this server, by kind.");
+    sessions_created: Counter => counter("lictor.sessions.created_total",
+        "Total number of session creations applied on this server.");
+    sessions_ended: Counter => counter("lictor.sessions.ended_total",
+        "Total number of session invalidations applied on this server, for any reason.");
+    sessions_expired: Counter => counter("lictor.sessions.expired_total",
+        "Total number of sessions that this server, as leader, proposed to invalidate because their TTL expired.");
+    sessions_renewed: Counter => counter("lictor.sessions.renewed_total",
+        "Total number of session renewals that this server granted as leader.");
+    writes_repeated: Counter => counter("lictor.writes.repeated_total",
+        "Total number of times that this server sent a write to the leader again, because its outcome was in doubt.");
+
+    checkpoint_flush => seconds("lictor.checkpoint.flush_duration_seconds",
+        "Time to flush the state checkpoint to disk.");
+    checkpoint_install: DurationHistogram => seconds("lictor.checkpoint.install_duration_seconds",
+        "Time to replace the whole state checkpoint, for example after a snapshot restore.");
+    checkpoint_rows: Counter => counter("lictor.checkpoint.rows_total",
+        "Total number of row changes passed to the state checkpoint.");
+    snapshots_sent: OutcomeCounters => by_outcome("lictor.snapshots.sent_total",
+        "Total number of Raft snapshots that this server sent to lagging followers, by outcome.");
+    snapshots_received: OutcomeCounters => by_outcome("lictor.snapshots.received_total",
+        "Total number of Raft snapshots that this server fetched from the leader, by outcome.");
+}
+
+/// A histogram for each node ID. Only the sampler and scrapes lock it.
+type PeerDurations = Mutex<BTreeMap<String, DurationHistogram>>;
+
+/// Counts commands by the numeric tag of their kind.
 #[derive(Debug)]
-pub(crate) struct Metrics {
-    pub(crate) proposals: Counter,
-    pub(crate) proposal_batch: SizeHistogram,
-    pub(crate) leader_changes: Counter,
-    pub(crate) elections: Counter,
-    pub(crate) elections_won: Counter,
-    became_follower: Counter,
-    /// Samples of the time since the leader heard from each voter.
-    pub(crate) follower_contact: DurationHistogram,
-    /// Samples of the round-trip time to each follower, by node ID. Only the sampler and scrapes lock it.
-    pub(crate) follower_round_trips: Mutex<BTreeMap<String, DurationHistogram>>,
-    pub(crate) consistent_reads: DurationHistogram,
-    pub(crate) messages_received: Counter,
-    pub(crate) inbox_dropped: Counter,
-    pub(crate) read_index_requests: Counter,
-    pub(crate) read_index_reads: Counter,
-    pub(crate) log_batches: Counter,
-    pub(crate) log_entries: Counter,
-    pub(crate) log_bytes: Counter,
-    pub(crate) log_sync: DurationHistogram,
-    pub(crate) leader_log_sync: DurationHistogram,
-    pub(crate) follower_log_sync: DurationHistogram,
-    pub(crate) commit: DurationHistogram,
-    pub(crate) apply: DurationHistogram,
-    pub(crate) commands: [Counter; COMMAND_KINDS],
-    pub(crate) sessions_created: Counter,
-    pub(crate) sessions_ended: Counter,
-    pub(crate) sessions_expired: Counter,
-    pub(crate) sessions_renewed: Counter,
-    pub(crate) writes_repeated: Counter,
-    pub(crate) checkpoint_flush: DurationHistogram,
-    pub(crate) checkpoint_install: DurationHistogram,
-    pub(crate) checkpoint_rows: Counter,
-    pub(crate) snapshots_sent: OutcomeCounters,
-    pub(crate) snapshots_received: OutcomeCounters,
-    pub(crate) snapshot_fetch: DurationHistogram,
-    pub(crate) entry_timings: EntryTimingRing,
-    pub(crate) slow: SlowOps,
-    was_candidate: AtomicBool,
-    was_follower: AtomicBool,
-    /// Raft ID of the last known leader; 0 before the first.
-    last_leader: AtomicU64,
-    /// The last term in which this server was the leader.
-    last_led_term: AtomicU64,
+pub(crate) struct CommandCounters([Counter; COMMAND_KINDS]);
+
+impl Default for CommandCounters {
+    fn default() -> Self {
+        Self([const { Counter::new() }; COMMAND_KINDS])
+    }
 }
 
 /// Counts the successes and failures of an operation.
@@ -92,11 +167,6 @@ impl OutcomeCounters {
     pub(crate) fn record(&self, ok: bool) {
         if ok { &self.succeeded } else { &self.failed }.inc();
     }
-
-    fn encode(&self, encoder: &mut MetricsEncoder, name: &'static str, help: &'static str) {
-        let outcomes = [("ok", self.succeeded.get()), ("failed", self.failed.get())];
-        encoder.counters(name, help, "outcome", outcomes);
-    }
 }
 
 /// Counts and logs operations that exceed the slow threshold.
@@ -108,6 +178,18 @@ pub(crate) struct SlowOps {
     applies: Counter,
     sync_log_limiter: LogLimiter,
     apply_log_limiter: LogLimiter,
+}
+
+impl Default for SlowOps {
+    fn default() -> Self {
+        Self {
+            threshold_ns: AtomicU64::new(u64::MAX),
+            syncs: Counter::new(),
+            applies: Counter::new(),
+            sync_log_limiter: LogLimiter::new(SLOW_LOG_MAX, SLOW_LOG_PERIOD),
+            apply_log_limiter: LogLimiter::new(SLOW_LOG_MAX, SLOW_LOG_PERIOD),
+        }
+    }
 }
 
 impl SlowOps {
@@ -170,56 +252,6 @@ fn millis(duration: Duration) -> f64 {
 }
 
 impl Metrics {
-    pub(crate) fn new(start: Instant) -> Self {
-        Self {
-            proposals: Counter::new(),
-            proposal_batch: SizeHistogram::default(),
-            leader_changes: Counter::new(),
-            elections: Counter::new(),
-            elections_won: Counter::new(),
-            became_follower: Counter::new(),
-            follower_contact: DurationHistogram::default(),
-            follower_round_trips: Mutex::default(),
-            consistent_reads: DurationHistogram::default(),
-            messages_received: Counter::new(),
-            inbox_dropped: Counter::new(),
-            read_index_requests: Counter::new(),
-            read_index_reads: Counter::new(),
-            log_batches: Counter::new(),
-            log_entries: Counter::new(),
-            log_bytes: Counter::new(),
-            log_sync: DurationHistogram::default(),
-            leader_log_sync: DurationHistogram::default(),
-            follower_log_sync: DurationHistogram::default(),
-            commit: DurationHistogram::default(),
-            apply: DurationHistogram::default(),
-            commands: [const { Counter::new() }; COMMAND_KINDS],
-            sessions_created: Counter::new(),
-            sessions_ended: Counter::new(),
-            sessions_expired: Counter::new(),
-            sessions_renewed: Counter::new(),
-            writes_repeated: Counter::new(),
-            checkpoint_flush: DurationHistogram::default(),
-            checkpoint_install: DurationHistogram::default(),
-            checkpoint_rows: Counter::new(),
-            snapshots_sent: OutcomeCounters::default(),
-            snapshots_received: OutcomeCounters::default(),
-            snapshot_fetch: DurationHistogram::default(),
-            entry_timings: EntryTimingRing::new(start),
-            slow: SlowOps {
-                threshold_ns: AtomicU64::new(u64::MAX),
-                syncs: Counter::new(),
-                applies: Counter::new(),
-                sync_log_limiter: LogLimiter::new(SLOW_LOG_MAX, SLOW_LOG_PERIOD),
-                apply_log_limiter: LogLimiter::new(SLOW_LOG_MAX, SLOW_LOG_PERIOD),
-            },
-            was_candidate: AtomicBool::new(false),
-            was_follower: AtomicBool::new(false),
-            last_leader: AtomicU64::new(0),
-            last_led_term: AtomicU64::new(0),
-        }
-    }
-
     /// Counts this server's transitions to candidate and to follower. Called by the Raft thread after each step.
     pub(crate) fn record_raft_state(&self, status: &Status) {
         let count_transition = |was: &AtomicBool, is: bool, transitions: &Counter| {
@@ -247,7 +279,7 @@ impl Metrics {
 
     /// Counts an applied command by its kind.
     pub(crate) fn record_command(&self, command: &Command) {
-        if let Some(counter) = self.commands.get(command.kind() as usize) {
+        if let Some(counter) = self.commands.0.get(command.kind() as usize) {
             counter.inc();
         }
     }
@@ -262,218 +294,52 @@ impl Metrics {
             }
         }
     }
+}
 
-    /// Encodes the counters and histograms.
-    pub(crate) fn encode(&self, encoder: &mut MetricsEncoder) {
-        self.encode_raft(encoder);
-        self.encode_consul_timers(encoder);
-        self.encode_log(encoder);
-        self.encode_apply(encoder);
-        self.encode_checkpoint_and_snapshots(encoder);
-    }
+fn counter(encoder: &mut MetricsEncoder, name: &'static str, help: &'static str, value: &Counter) {
+    encoder.counter(name, help, value.get());
+}
 
-    fn encode_raft(&self, encoder: &mut MetricsEncoder) {
-        encoder.counter(
-            "consul.raft.apply",
-            "Total number of commands that this server proposed to Raft as leader.",
-            self.proposals.get(),
-        );
-        encoder.sizes(
-            "lictor.raft.proposal_batch_size",
-            "Number of commands proposed to Raft in one batch.",
-            &self.proposal_batch,
-        );
-        encoder.counter(
-            "consul.raft.state.candidate",
-            "Total number of times that this server became a candidate in a Raft election.",
-            self.elections.get(),
-        );
-        encoder.counter(
-            "consul.raft.state.leader",
-            "Total number of times that this server became the Raft leader.",
-            self.elections_won.get(),
-        );
-        encoder.counter(
-            "lictor.raft.leader_changes_total",
-            "Total number of Raft leader changes that this server observed.",
-            self.leader_changes.get(),
-        );
-        encoder.counter(
-            "lictor.raft.messages_received_total",
-            "Total number of Raft messages received from other servers.",
-            self.messages_received.get(),
-        );
-        encoder.counter(
-            "consul.raft.verify_leader",
-            "Total number of ReadIndex requests started to serve linearizable reads.",
-            self.read_index_requests.get(),
-        );
-        encoder.counter(
-            "lictor.raft.reads_total",
-            "Total number of reads that waited for a ReadIndex request.",
-            self.read_index_reads.get(),
-        );
-        encoder.counter(
-            "consul.raft.state.follower",
-            "Total number of times that this server became a Raft follower.",
-            self.became_follower.get(),
-        );
-        encoder.durations(
-            "lictor.raft.commit_duration_seconds",
-            "Time from appending an entry on the leader to the start of its apply, sampled once per \
-             batch.",
-            &self.commit,
-        );
-    }
+fn sizes(encoder: &mut MetricsEncoder, name: &'static str, help: &'static str, values: &SizeHistogram) {
+    encoder.sizes(name, help, values);
+}
 
-    fn encode_consul_timers(&self, encoder: &mut MetricsEncoder) {
-        encoder.milliseconds(
-            "consul.raft.commitTime",
-            "Time in milliseconds from appending an entry on the leader to the start of its apply.",
-            &self.commit,
-        );
-        encoder.milliseconds(
-            "consul.raft.leader.lastContact",
-            "Time in milliseconds since the leader heard from each other voter, sampled once a second.",
-            &self.follower_contact,
-        );
-        encoder.milliseconds(
-            "consul.raft.leader.dispatchLog",
-            "Time in milliseconds to write and fsync one batch of the Raft log on the leader.",
-            &self.leader_log_sync,
-        );
-        encoder.milliseconds(
-            "consul.raft.rpc.appendEntries.storeLogs",
-            "Time in milliseconds to write and fsync one batch of the Raft log on a follower.",
-            &self.follower_log_sync,
-        );
-        encoder.milliseconds(
-            "consul.raft.boltdb.storeLogs",
-            "Time in milliseconds to write and fsync one batch of the Raft log, which is in RocksDB.",
-            &self.log_sync,
-        );
-        encoder.milliseconds(
-            "consul.raft.fsm.apply",
-            "Time in milliseconds to apply one batch of committed entries.",
-            &self.apply,
-        );
-        encoder.milliseconds(
-            "consul.raft.snapshot.persist",
-            "Time in milliseconds to flush the state checkpoint to disk.",
-            &self.checkpoint_flush,
-        );
-        encoder.milliseconds(
-            "consul.raft.rpc.installSnapshot",
-            "Time in milliseconds to fetch and load a Raft snapshot from the leader.",
-            &self.snapshot_fetch,
-        );
-        encoder.milliseconds(
-            "consul.rpc.consistentRead",
-            "Time in milliseconds that a consistent read waited for the confirmation of the leader.",
-            &self.consistent_reads,
-        );
-        let heartbeats = encoder.family(
-            MetricKind::Summary,
-            "consul.raft.replication.heartbeat",
-            "Round-trip time in milliseconds of the leader's latest ping to a follower, sampled once a second.",
-        );
-        for (node_id, round_trips) in &*self.follower_round_trips.lock() {
-            heartbeats.distribution(&[("peer_id", node_id)], round_trips.snapshot());
-        }
-    }
+fn seconds(encoder: &mut MetricsEncoder, name: &'static str, help: &'static str, values: &DurationHistogram) {
+    encoder.durations(name, help, values);
+}
 
-    fn encode_log(&self, encoder: &mut MetricsEncoder) {
-        encoder.counter(
-            "consul.raft.wal.log_appends",
-            "Total number of batches appended to the Raft log.",
-            self.log_batches.get(),
-        );
-        encoder.counter(
-            "consul.raft.wal.log_entries_written",
-            "Total number of entries appended to the Raft log.",
-            self.log_entries.get(),
-        );
-        encoder.counter(
-            "consul.raft.wal.log_entry_bytes_written",
-            "Total size in bytes of the entries appended to the Raft log.",
-            self.log_bytes.get(),
-        );
-        encoder.durations(
-            "lictor.raft.log_sync_duration_seconds",
-            "Time to write and fsync one batch of the Raft log.",
-            &self.log_sync,
-        );
-    }
+fn milliseconds(
+    encoder: &mut MetricsEncoder,
+    name: &'static str,
+    help: &'static str,
+    values: &DurationHistogram,
+) {
+    encoder.milliseconds(name, help, values);
+}
 
-    fn encode_apply(&self, encoder: &mut MetricsEncoder) {
-        encoder.durations(
-            "lictor.apply.duration_seconds",
-            "Time to apply one batch of committed entries and publish the new state.",
-            &self.apply,
-        );
-        let commands = Command::kinds().filter_map(|(tag, name)| {
-            let counter = self.commands.get(tag as usize)?;
-            Some((name, counter.get()))
-        });
-        encoder.counters(
-            "lictor.apply.commands_total",
-            "Total number of commands applied on this server, by kind.",
-            "kind",
-            commands,
-        );
-        encoder.counter(
-            "lictor.sessions.created_total",
-            "Total number of session creations applied on this server.",
-            self.sessions_created.get(),
-        );
-        encoder.counter(
-            "lictor.sessions.ended_total",
-            "Total number of session invalidations applied on this server, for any reason.",
-            self.sessions_ended.get(),
-        );
-        encoder.counter(
-            "lictor.sessions.expired_total",
-            "Total number of sessions that this server, as leader, proposed to invalidate because \
-             their TTL expired.",
-            self.sessions_expired.get(),
-        );
-        encoder.counter(
-            "lictor.sessions.renewed_total",
-            "Total number of session renewals that this server granted as leader.",
-            self.sessions_renewed.get(),
-        );
-        encoder.counter(
-            "lictor.writes.repeated_total",
-            "Total number of times that this server sent a write to the leader again, because its outcome was in doubt.",
-            self.writes_repeated.get(),
-        );
+fn by_peer(encoder: &mut MetricsEncoder, name: &'static str, help: &'static str, peers: &PeerDurations) {
+    let family = encoder.family(MetricKind::Summary, name, help);
+    for (node_id, values) in &*peers.lock() {
+        family.distribution(&[("peer_id", node_id)], values.snapshot());
     }
+}
 
-    fn encode_checkpoint_and_snapshots(&self, encoder: &mut MetricsEncoder) {
-        encoder.durations(
-            "lictor.checkpoint.flush_duration_seconds",
-            "Time to flush the state checkpoint to disk.",
-            &self.checkpoint_flush,
-        );
-        encoder.durations(
-            "lictor.checkpoint.install_duration_seconds",
-            "Time to replace the whole state checkpoint, for example after a snapshot restore.",
-            &self.checkpoint_install,
-        );
-        encoder.counter(
-            "lictor.checkpoint.rows_total",
-            "Total number of row changes passed to the state checkpoint.",
-            self.checkpoint_rows.get(),
-        );
-        self.snapshots_sent.encode(
-            encoder,
-            "lictor.snapshots.sent_total",
-            "Total number of Raft snapshots that this server sent to lagging followers, by outcome.",
-        );
-        self.snapshots_received.encode(
-            encoder,
-            "lictor.snapshots.received_total",
-            "Total number of Raft snapshots that this server fetched from the leader, by outcome.",
-        );
-    }
+fn by_command(
+    encoder: &mut MetricsEncoder,
+    name: &'static str,
+    help: &'static str,
+    counts: &CommandCounters,
+) {
+    let commands = Command::kinds().filter_map(|(tag, kind)| Some((kind, counts.0.get(tag as usize)?.get())));
+    encoder.counters(name, help, "kind", commands);
+}
+
+fn by_outcome(
+    encoder: &mut MetricsEncoder,
+    name: &'static str,
+    help: &'static str,
+    counts: &OutcomeCounters,
+) {
+    let outcomes = [("ok", counts.succeeded.get()), ("failed", counts.failed.get())];
+    encoder.counters(name, help, "outcome", outcomes);
 }

@@ -170,7 +170,7 @@ impl Replica {
             watches,
             timers: Arc::default(),
             inbox: Mailbox::new(usize::MAX),
-            metrics: Metrics::new(Instant::now()),
+            metrics: Metrics::default(),
         }
     }
 

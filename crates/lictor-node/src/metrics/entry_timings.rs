@@ -43,8 +43,14 @@ pub struct EntryTimings {
     pub apply: Duration,
 }
 
+impl Default for EntryTimingRing {
+    fn default() -> Self {
+        Self::new(Instant::now())
+    }
+}
+
 impl EntryTimingRing {
-    pub(crate) fn new(start: Instant) -> Self {
+    fn new(start: Instant) -> Self {
         Self {
             start,
             ring: (0..RING_SIZE).map(|_| EntryTimestamps::default()).collect(),
