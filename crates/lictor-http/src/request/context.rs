@@ -313,6 +313,14 @@ impl RequestContext {
         String::from_utf8_lossy(self.param())
     }
 
+    /// Like [`Self::param_text`], but returns a 400 error with the text `missing` if the parameter is empty.
+    pub(crate) fn required_param(&self, missing: &'static str) -> Result<String, ApiError> {
+        match self.param_text() {
+            text if text.is_empty() => Err(ApiError::bad_request(missing)),
+            text => Ok(text.into_owned()),
+        }
+    }
+
     pub(crate) fn query(&self) -> Query<'_> {
         Query::new(self.target.get(self.query_at as usize..).unwrap_or_default())
     }

@@ -57,10 +57,7 @@ impl<'a> EventResponse<'a> {
 
 /// Handles `PUT /v1/event/fire/:name`.
 pub(crate) async fn fire(mut ctx: RequestContext) -> Result<Reply, ApiError> {
-    let name = ctx.param_text().into_owned();
-    if name.is_empty() {
-        return Err(ApiError::bad_request("Missing name"));
-    }
+    let name = ctx.required_param("Missing name")?;
     // Consul's error for this endpoint does not name the missing permission.
     let Ok(permit) = ctx.permit(Resource::Event(&name)) else {
         ctx.authz().check_token()?;

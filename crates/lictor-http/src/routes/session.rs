@@ -170,15 +170,12 @@ impl View for SessionInfoView<'_> {
 /// Handles `GET /v1/session/node/:node`.
 pub(crate) async fn list_by_node(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    let node = ctx.param_text();
-    if node.is_empty() {
-        return Err(ApiError::bad_request("Missing node name"));
-    }
+    let node = ctx.required_param("Missing node name")?;
     let topic = node.to_lowercase();
     let view = FnView {
         index: |state: &State| state.sessions_index().0,
         render: |state: &Arc<State>| {
-            let node = node.clone().into_owned();
+            let node = node.clone();
             render_list(&ctx, state, move |state| state.sessions_of_node(&node))
         },
     };
@@ -236,10 +233,7 @@ fn render_single(row: Option<&SessionRow>) -> Reply {
 }
 
 fn session_param(ctx: &RequestContext) -> Result<String, ApiError> {
-    match ctx.param_text() {
-        id if id.is_empty() => Err(ApiError::bad_request("Missing session")),
-        id => Ok(id.into_owned()),
-    }
+    ctx.required_param("Missing session")
 }
 
 /// Proposes a command. Returns `false` only if it destroyed a session whose locks are still being released.

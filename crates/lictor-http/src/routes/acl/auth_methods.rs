@@ -81,10 +81,7 @@ pub(crate) async fn create_auth_method(ctx: RequestContext) -> Result<Reply, Api
 /// Handles `/v1/acl/auth-method/:name`: reads, updates or deletes an auth method.
 pub(crate) async fn auth_method(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
-    let name = ctx.param_text().into_owned();
-    if name.is_empty() {
-        return Err(ApiError::bad_request("Missing auth method name"));
-    }
+    let name = ctx.required_param("Missing auth method name")?;
     match ctx.verb {
         Verb::Get => {
             let find = |state: &State| state.acl_auth_method(&name).map(|row| to_response(row, true));

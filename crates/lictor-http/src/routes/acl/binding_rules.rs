@@ -76,10 +76,7 @@ pub(crate) async fn create_binding_rule(ctx: RequestContext) -> Result<Reply, Ap
 /// Handles `/v1/acl/binding-rule/:id`: reads, updates or deletes a binding rule.
 pub(crate) async fn binding_rule(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
-    let text = ctx.param_text().into_owned();
-    if text.is_empty() {
-        return Err(ApiError::bad_request("Missing binding rule ID"));
-    }
+    let text = ctx.required_param("Missing binding rule ID")?;
     let id = parse_id(&text, "binding rule")?;
     match ctx.verb {
         Verb::Get => {

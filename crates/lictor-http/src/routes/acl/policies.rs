@@ -84,10 +84,7 @@ pub(crate) async fn create_policy(mut ctx: RequestContext) -> Result<Reply, ApiE
 /// Handles `/v1/acl/policy/:id`: reads, updates or deletes a policy.
 pub(crate) async fn policy(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
-    let text = ctx.param_text().into_owned();
-    if text.is_empty() {
-        return Err(ApiError::bad_request("Missing policy ID"));
-    }
+    let text = ctx.required_param("Missing policy ID")?;
     let id = parse_id(&text, "policy")?;
     if let Some(reply) = write_in_primary(&mut ctx).await? {
         return Ok(reply);
@@ -116,10 +113,7 @@ pub(crate) async fn policy(mut ctx: RequestContext) -> Result<Reply, ApiError> {
 /// Handles `GET /v1/acl/policy/name/:name`.
 pub(crate) async fn policy_by_name(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
-    let name = ctx.param_text().into_owned();
-    if name.is_empty() {
-        return Err(ApiError::bad_request("Missing policy Name"));
-    }
+    let name = ctx.required_param("Missing policy Name")?;
     let find = |state: &State| state.acl_policy_by_name(&name).map(|row| to_response(row, true));
     read(&ctx, WatchScope::AclPolicies, not_found, find).await
 }

@@ -86,10 +86,7 @@ pub(crate) async fn create_role(mut ctx: RequestContext) -> Result<Reply, ApiErr
 /// Handles `/v1/acl/role/:id`: reads, updates or deletes a role.
 pub(crate) async fn role(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
-    let text = ctx.param_text().into_owned();
-    if text.is_empty() {
-        return Err(ApiError::bad_request("Missing role ID"));
-    }
+    let text = ctx.required_param("Missing role ID")?;
     let id = parse_id(&text, "role")?;
     if let Some(reply) = write_in_primary(&mut ctx).await? {
         return Ok(reply);
@@ -114,10 +111,7 @@ pub(crate) async fn role(mut ctx: RequestContext) -> Result<Reply, ApiError> {
 /// Handles `GET /v1/acl/role/name/:name`.
 pub(crate) async fn role_by_name(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
-    let name = ctx.param_text().into_owned();
-    if name.is_empty() {
-        return Err(ApiError::bad_request("Missing role Name"));
-    }
+    let name = ctx.required_param("Missing role Name")?;
     let find = |state: &State| state.acl_role_by_name(&name).map(|row| to_response(state, row));
     read(&ctx, WatchScope::AclPolicies, not_found, find).await
 }

@@ -203,10 +203,7 @@ pub(crate) async fn create_token(ctx: RequestContext) -> Result<Reply, ApiError>
 /// Handles `/v1/acl/token/:accessor` (read, update, delete) and `/v1/acl/token/:accessor/clone`.
 pub(crate) async fn token(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
-    let text = ctx.param_text().into_owned();
-    if text.is_empty() {
-        return Err(ApiError::bad_request("Missing token AccessorID"));
-    }
+    let text = ctx.required_param("Missing token AccessorID")?;
     if let Some(text) = text.strip_suffix("/clone").filter(|_| ctx.verb == Verb::Put) {
         let id = parse_id(text, "token")?;
         return clone(ctx, &id).await;

@@ -112,10 +112,7 @@ pub(crate) async fn deregister(ctx: RequestContext) -> Result<Reply, ApiError> {
 
 /// Handles `PUT /v1/agent/service/maintenance/:id`.
 pub(crate) async fn maintenance(ctx: RequestContext) -> Result<Reply, ApiError> {
-    let id = ctx.param_text();
-    if id.is_empty() {
-        return Err(ApiError::bad_request("Missing service ID"));
-    }
+    let id = ctx.required_param("Missing service ID")?;
     let enable = enable(&ctx)?;
     ctx.reject_enterprise_params()?;
     let permit = authorize_update(&ctx, &id)?;
