@@ -9,7 +9,7 @@ use hyper::StatusCode;
 use lictor_auth::is_valid_identity_name;
 use lictor_node::Topic;
 use lictor_proto::go_json::{self, DecodeError, Object};
-use lictor_proto::v1::{AclDelete, AclIdentity, AclSet, AclTemplate, acl_delete, acl_set};
+use lictor_proto::v1::{AclDelete, AclIdentity, AclTemplate, acl_delete};
 use lictor_proto::{Command, SessionId};
 use lictor_state::{Outcome, State, WatchScope};
 use serde::Serialize;
@@ -30,6 +30,7 @@ mod batch_authorize;
 mod binding_rules;
 mod explain_permission;
 mod login;
+mod object_kind;
 mod policies;
 mod replication;
 mod roles;
@@ -102,18 +103,15 @@ fn authorize_write(ctx: &RequestContext) -> Result<Permit, ApiError> {
     ctx.permit(Resource::Acl)
 }
 
-async fn set(ctx: &RequestContext, permit: &Permit, row: acl_set::Row, is_new: bool) -> Result<(), ApiError> {
-    propose(
-        ctx,
-        permit,
-        Command::AclSet(Box::new(AclSet {
-            row: Some(row),
-            is_new,
-            token_ttl_ns: 0,
-        })),
-    )
-    .await
-    .map(drop)
+/// Responds with the object that the request has just written. `noun` names the object type in the error message.
+fn read_back<T: Serialize>(
+    ctx: &RequestContext,
+    noun: &str,
+    find: impl FnOnce(&State) -> Option<T>,
+) -> Result<Reply, ApiError> {
+    let deleted = || ApiError::internal(format!("the {noun} was deleted immediately after it was written"));
+    let written = find(&ctx.api.node.view()).ok_or_else(deleted)?;
+    Ok(Reply::json(&written))
 }
 
 /// Deletes an ACL object. Returns whether it existed.

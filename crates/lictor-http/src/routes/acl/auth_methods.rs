@@ -2,19 +2,25 @@
 
 use lictor_auth::{AUTH_METHOD_TYPES, Authenticator, ConfigError, is_valid_role_name};
 use lictor_proto::go_compat;
-use lictor_proto::go_json::DecodeError;
+use lictor_proto::go_json::Object;
 use lictor_proto::v1::{AclAuthMethodRow, acl_delete, acl_set};
 use lictor_state::{State, WatchScope};
 use serde::Serialize;
 use serde_json::Value;
 
+use super::object_kind::ObjectKind;
 use super::tokens::{TTL_MAX, TTL_MIN};
-use super::{authorize_write, body, check_enabled, delete, read, set};
+use super::{authorize_write, check_enabled, delete};
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
-const OBJECT_KIND: &str = "AuthMethod";
+const KIND: ObjectKind = ObjectKind {
+    type_name: "AuthMethod",
+    noun: "auth method",
+    scope: WatchScope::AclMethods,
+    not_found: "",
+};
 
 /// An auth method as returned by the API. Lists omit `Config`.
 #[derive(Debug, Serialize)]
@@ -58,10 +64,6 @@ fn to_response(row: &AclAuthMethodRow, with_config: bool) -> AuthMethod {
     }
 }
 
-fn not_found() -> ApiError {
-    ApiError::not_found("")
-}
-
 /// Handles `GET /v1/acl/auth-methods`.
 pub(crate) async fn list_auth_methods(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
@@ -69,7 +71,7 @@ pub(crate) async fn list_auth_methods(ctx: RequestContext) -> Result<Reply, ApiE
         let rows = state.acl_auth_methods().map(|row| to_response(row, false));
         Some(rows.collect::<Vec<_>>())
     };
-    read(&ctx, WatchScope::AclMethods, not_found, all).await
+    KIND.read(&ctx, all).await
 }
 
 /// Handles `PUT /v1/acl/auth-method`: creates an auth method.
@@ -85,7 +87,7 @@ pub(crate) async fn auth_method(ctx: RequestContext) -> Result<Reply, ApiError> 
     match ctx.verb {
         Verb::Get => {
             let find = |state: &State| state.acl_auth_method(&name).map(|row| to_response(row, true));
-            read(&ctx, WatchScope::AclMethods, not_found, find).await
+            KIND.read(&ctx, find).await
         }
         Verb::Delete => {
             let permit = authorize_write(&ctx)?;
@@ -98,21 +100,20 @@ pub(crate) async fn auth_method(ctx: RequestContext) -> Result<Reply, ApiError> 
 
 /// Creates or updates an auth method. `name` comes from the URL and is empty if the URL has none.
 async fn write(mut ctx: RequestContext, name: &str) -> Result<Reply, ApiError> {
-    let bad_body = |cause: DecodeError| super::decode_error(OBJECT_KIND, &cause);
-    let mut object = body(&mut ctx, OBJECT_KIND).await?;
-    let mut row = AclAuthMethodRow {
-        name: object.string("Name").map_err(bad_body)?,
-        r#type: object.string("Type").map_err(bad_body)?,
-        display_name: object.string("DisplayName").map_err(bad_body)?,
-        description: object.string("Description").map_err(bad_body)?,
-        token_locality: object.string("TokenLocality").map_err(bad_body)?,
-        token_name_format: object.string("TokenNameFormat").map_err(bad_body)?,
-        ..AclAuthMethodRow::default()
+    let take_fields = |object: &mut Object| {
+        let row = AclAuthMethodRow {
+            name: object.string("Name")?,
+            r#type: object.string("Type")?,
+            display_name: object.string("DisplayName")?,
+            description: object.string("Description")?,
+            token_locality: object.string("TokenLocality")?,
+            token_name_format: object.string("TokenNameFormat")?,
+            ..AclAuthMethodRow::default()
+        };
+        let ttl_ns = object.duration("MaxTokenTTL")?;
+        Ok((row, ttl_ns, object.take("Config").unwrap_or_default()))
     };
-    let ttl_ns = object.duration("MaxTokenTTL").map_err(bad_body)?;
-    let mut config = object.take("Config").unwrap_or_default();
-    object.skip(&["CreateIndex", "ModifyIndex", "Namespace", "Partition"]);
-    object.finish().map_err(bad_body)?;
+    let (mut row, ttl_ns, mut config) = KIND.decode(&mut ctx, take_fields).await?;
     if row.name.is_empty() {
         name.clone_into(&mut row.name);
     } else if !name.is_empty() && name != row.name {
@@ -138,12 +139,9 @@ async fn write(mut ctx: RequestContext, name: &str) -> Result<Reply, ApiError> {
     let method = Authenticator::read(&row).map_err(invalid)?;
     method.check().await.map_err(invalid)?;
     let name = row.name.clone();
-    set(&ctx, &permit, acl_set::Row::AuthMethod(row), old.is_none()).await?;
-    let view = ctx.api.node.view();
-    let written = view.acl_auth_method(&name);
-    let written = written
-        .ok_or_else(|| ApiError::internal("the auth method was deleted immediately after it was written"))?;
-    Ok(Reply::json(&to_response(written, true)))
+    let find = |state: &State| state.acl_auth_method(&name).map(|row| to_response(row, true));
+    KIND.store(&ctx, &permit, acl_set::Row::AuthMethod(row), old.is_none(), find)
+        .await
 }
 
 fn check(row: &AclAuthMethodRow, old: Option<&AclAuthMethodRow>, ttl_ns: i64) -> Result<(), ApiError> {

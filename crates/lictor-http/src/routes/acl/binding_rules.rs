@@ -3,20 +3,25 @@
 
 use bytes::Bytes;
 use lictor_auth::Authenticator;
-use lictor_proto::go_json::{DecodeError, Object};
+use lictor_proto::go_json::Object;
 use lictor_proto::v1::{AclBindingRuleRow, acl_delete, acl_set};
 use lictor_state::{State, WatchScope};
 use serde::Serialize;
 
+use super::object_kind::ObjectKind;
 use super::{
-    TemplateVariables, authorize_write, body, check_enabled, delete, format_id, is_create, new_id, parse_id,
-    read, set,
+    TemplateVariables, authorize_write, check_enabled, delete, format_id, is_create, new_id, parse_id,
 };
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
-const OBJECT_KIND: &str = "BindingRule";
+const KIND: ObjectKind = ObjectKind {
+    type_name: "BindingRule",
+    noun: "binding rule",
+    scope: WatchScope::AclMethods,
+    not_found: "",
+};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -48,10 +53,6 @@ fn to_response(row: &AclBindingRuleRow) -> BindingRule {
     }
 }
 
-fn not_found() -> ApiError {
-    ApiError::not_found("")
-}
-
 /// Handles `GET /v1/acl/binding-rules`: lists all binding rules, or those of the auth method in
 /// `?authmethod`.
 pub(crate) async fn list_binding_rules(ctx: RequestContext) -> Result<Reply, ApiError> {
@@ -64,7 +65,7 @@ pub(crate) async fn list_binding_rules(ctx: RequestContext) -> Result<Reply, Api
         };
         Some(rows.map(|row| to_response(row)).collect::<Vec<_>>())
     };
-    read(&ctx, WatchScope::AclMethods, not_found, all).await
+    KIND.read(&ctx, all).await
 }
 
 /// Handles `PUT /v1/acl/binding-rule`: creates a binding rule.
@@ -76,12 +77,11 @@ pub(crate) async fn create_binding_rule(ctx: RequestContext) -> Result<Reply, Ap
 /// Handles `/v1/acl/binding-rule/:id`: reads, updates or deletes a binding rule.
 pub(crate) async fn binding_rule(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
-    let text = ctx.required_param("Missing binding rule ID")?;
-    let id = parse_id(&text, "binding rule")?;
+    let id = parse_id(&ctx.required_param("Missing binding rule ID")?, KIND.noun)?;
     match ctx.verb {
         Verb::Get => {
             let find = |state: &State| state.acl_binding_rule(&id).map(|row| to_response(row));
-            read(&ctx, WatchScope::AclMethods, not_found, find).await
+            KIND.read(&ctx, find).await
         }
         Verb::Delete => {
             let permit = authorize_write(&ctx)?;
@@ -93,24 +93,24 @@ pub(crate) async fn binding_rule(ctx: RequestContext) -> Result<Reply, ApiError>
 }
 
 async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiError> {
-    let bad_body = |cause: DecodeError| super::decode_error(OBJECT_KIND, &cause);
-    let mut object = body(&mut ctx, OBJECT_KIND).await?;
-    let body_id = object.string("ID").map_err(bad_body)?;
-    let vars = object.take("BindVars").unwrap_or_default();
-    let mut vars = Object::new(vars, "BindVars").map_err(bad_body)?;
-    let mut row = AclBindingRuleRow {
-        id: id.clone().unwrap_or_else(new_id),
-        description: object.string("Description").map_err(bad_body)?,
-        auth_method: object.string("AuthMethod").map_err(bad_body)?,
-        selector: object.string("Selector").map_err(bad_body)?,
-        bind_type: object.string("BindType").map_err(bad_body)?,
-        bind_name: object.string("BindName").map_err(bad_body)?,
-        bind_vars_name: vars.string("Name").map_err(bad_body)?,
-        ..AclBindingRuleRow::default()
+    let take_fields = |object: &mut Object| {
+        let body_id = object.string("ID")?;
+        let vars = object.take("BindVars").unwrap_or_default();
+        let mut vars = Object::new(vars, "BindVars")?;
+        let row = AclBindingRuleRow {
+            id: id.clone().unwrap_or_else(new_id),
+            description: object.string("Description")?,
+            auth_method: object.string("AuthMethod")?,
+            selector: object.string("Selector")?,
+            bind_type: object.string("BindType")?,
+            bind_name: object.string("BindName")?,
+            bind_vars_name: vars.string("Name")?,
+            ..AclBindingRuleRow::default()
+        };
+        vars.finish()?;
+        Ok((body_id, row))
     };
-    vars.finish().map_err(bad_body)?;
-    object.skip(&["CreateIndex", "ModifyIndex", "Namespace", "Partition"]);
-    object.finish().map_err(bad_body)?;
+    let (body_id, mut row) = KIND.decode(&mut ctx, take_fields).await?;
     if !body_id.is_empty() && id.as_ref().is_none_or(|id| body_id != format_id(id)) {
         return Err(ApiError::bad_request(
             "BindingRule ID in URL and payload do not match",
@@ -122,12 +122,9 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
     check(&view, &mut row, id.as_ref().filter(|_| !is_new)).map_err(ApiError::internal)?;
     drop(view);
     let row_id = row.id.clone();
-    set(&ctx, &permit, acl_set::Row::BindingRule(row), is_new).await?;
-    let view = ctx.api.node.view();
-    let written = view.acl_binding_rule(&row_id);
-    let written = written
-        .ok_or_else(|| ApiError::internal("the binding rule was deleted immediately after it was written"))?;
-    Ok(Reply::json(&to_response(written)))
+    let find = |state: &State| state.acl_binding_rule(&row_id).map(|row| to_response(row));
+    KIND.store(&ctx, &permit, acl_set::Row::BindingRule(row), is_new, find)
+        .await
 }
 
 fn check(state: &State, row: &mut AclBindingRuleRow, id: Option<&Bytes>) -> Result<(), String> {

@@ -4,20 +4,27 @@ use bytes::Bytes;
 use lictor_acl::Policy as Rules;
 use lictor_auth::is_valid_policy_name;
 use lictor_proto::builtin_acl::{MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID};
+use lictor_proto::go_json::Object;
 use lictor_proto::v1::{AclPolicyRow, acl_delete, acl_set};
 use lictor_state::{State, WatchScope};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::object_kind::ObjectKind;
 use super::{
-    authorize_write, body, check_body_id, check_enabled, delete, format_id, hash, is_create, new_id,
-    parse_id, read, set, write_in_primary,
+    authorize_write, check_body_id, check_enabled, format_id, hash, is_create, new_id, parse_id,
+    write_in_primary,
 };
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
-const OBJECT_KIND: &str = "Policy";
+const KIND: ObjectKind = ObjectKind {
+    type_name: "Policy",
+    noun: "policy",
+    scope: WatchScope::AclPolicies,
+    not_found: "Requested policy does not exist: ACL not found",
+};
 
 /// A policy as returned by the API. Lists omit `Rules`.
 #[derive(Debug, Serialize)]
@@ -65,11 +72,7 @@ pub(crate) async fn policies(ctx: RequestContext) -> Result<Reply, ApiError> {
         let rows = state.acl_policies().map(|row| to_response(row, false));
         Some(rows.collect::<Vec<_>>())
     };
-    read(&ctx, WatchScope::AclPolicies, not_found, all).await
-}
-
-fn not_found() -> ApiError {
-    ApiError::not_found("Requested policy does not exist: ACL not found")
+    KIND.read(&ctx, all).await
 }
 
 /// Handles `PUT /v1/acl/policy`: creates a policy.
@@ -84,15 +87,14 @@ pub(crate) async fn create_policy(mut ctx: RequestContext) -> Result<Reply, ApiE
 /// Handles `/v1/acl/policy/:id`: reads, updates or deletes a policy.
 pub(crate) async fn policy(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
-    let text = ctx.required_param("Missing policy ID")?;
-    let id = parse_id(&text, "policy")?;
+    let id = parse_id(&ctx.required_param("Missing policy ID")?, KIND.noun)?;
     if let Some(reply) = write_in_primary(&mut ctx).await? {
         return Ok(reply);
     }
     match ctx.verb {
         Verb::Get => {
             let find = |state: &State| state.acl_policy(&id).map(|row| to_response(row, true));
-            read(&ctx, WatchScope::AclPolicies, not_found, find).await
+            KIND.read(&ctx, find).await
         }
         Verb::Delete => {
             let permit = authorize_write(&ctx)?;
@@ -100,11 +102,8 @@ pub(crate) async fn policy(mut ctx: RequestContext) -> Result<Reply, ApiError> {
                 let text = format!("Delete operation not permitted on the builtin {name} policy");
                 return Err(ApiError::internal(text));
             }
-            if delete(&ctx, &permit, acl_delete::Row::Policy(id)).await? {
-                Ok(Reply::bool(true))
-            } else {
-                Err(ApiError::not_found("Cannot find policy to delete"))
-            }
+            KIND.delete_existing(&ctx, &permit, acl_delete::Row::Policy(id))
+                .await
         }
         _ => write(ctx, Some(id)).await,
     }
@@ -115,7 +114,7 @@ pub(crate) async fn policy_by_name(ctx: RequestContext) -> Result<Reply, ApiErro
     check_enabled(&ctx)?;
     let name = ctx.required_param("Missing policy Name")?;
     let find = |state: &State| state.acl_policy_by_name(&name).map(|row| to_response(row, true));
-    read(&ctx, WatchScope::AclPolicies, not_found, find).await
+    KIND.read(&ctx, find).await
 }
 
 fn builtin_name(id: &[u8]) -> Option<&'static str> {
@@ -127,35 +126,30 @@ fn builtin_name(id: &[u8]) -> Option<&'static str> {
 }
 
 async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiError> {
-    let mut object = body(&mut ctx, OBJECT_KIND).await?;
-    let bad_body = |cause: lictor_proto::go_json::DecodeError| super::decode_error(OBJECT_KIND, &cause);
-    let body_id = object.string("ID").map_err(bad_body)?;
-    let row = AclPolicyRow {
-        id: id.clone().unwrap_or_else(new_id),
-        name: object.string("Name").map_err(bad_body)?,
-        description: object.string("Description").map_err(bad_body)?,
-        rules: object.string("Rules").map_err(bad_body)?,
-        datacenters: object
-            .strings("Datacenters")
-            .map_err(bad_body)?
-            .unwrap_or_default(),
-        ..AclPolicyRow::default()
+    let take_fields = |object: &mut Object| {
+        let body_id = object.string("ID")?;
+        let row = AclPolicyRow {
+            id: id.clone().unwrap_or_else(new_id),
+            name: object.string("Name")?,
+            description: object.string("Description")?,
+            rules: object.string("Rules")?,
+            datacenters: object.strings("Datacenters")?.unwrap_or_default(),
+            ..AclPolicyRow::default()
+        };
+        object.skip(&["Hash"]);
+        Ok((body_id, row))
     };
-    object.skip(&["Hash", "CreateIndex", "ModifyIndex", "Namespace", "Partition"]);
-    object.finish().map_err(bad_body)?;
-    check_body_id(OBJECT_KIND, id.as_ref(), &body_id)?;
+    let (body_id, row) = KIND.decode(&mut ctx, take_fields).await?;
+    check_body_id(KIND.type_name, id.as_ref(), &body_id)?;
     let permit = authorize_write(&ctx)?;
     let is_new = is_create(&ctx, id.as_ref(), |id| {
         ctx.api.node.view().acl_policy(id).is_some()
     });
     check(&ctx, &row, is_new)?;
     let row_id = row.id.clone();
-    set(&ctx, &permit, acl_set::Row::Policy(row), is_new).await?;
-    let view = ctx.api.node.view();
-    let written = view.acl_policy(&row_id);
-    let written = written
-        .ok_or_else(|| ApiError::internal("the policy was deleted immediately after it was written"))?;
-    Ok(Reply::json(&to_response(written, true)))
+    let find = |state: &State| state.acl_policy(&row_id).map(|row| to_response(row, true));
+    KIND.store(&ctx, &permit, acl_set::Row::Policy(row), is_new, find)
+        .await
 }
 
 fn check(ctx: &RequestContext, row: &AclPolicyRow, is_new: bool) -> Result<(), ApiError> {

@@ -2,21 +2,27 @@
 
 use bytes::Bytes;
 use lictor_auth::is_valid_role_name;
-use lictor_proto::go_json::DecodeError;
+use lictor_proto::go_json::Object;
 use lictor_proto::v1::{AclRoleRow, acl_delete, acl_set};
 use lictor_state::{State, WatchScope};
 use serde::Serialize;
 
+use super::object_kind::ObjectKind;
 use super::{
-    Attachments, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy, authorize_write, body, check_body_id,
-    check_enabled, delete, format_id, hash, is_create, new_id, parse_id, read, resolve, set, to_links,
-    to_node_identities, to_service_identities, to_templated_policies, write_in_primary,
+    Attachments, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy, authorize_write, check_body_id,
+    check_enabled, format_id, hash, is_create, new_id, parse_id, resolve, to_links, to_node_identities,
+    to_service_identities, to_templated_policies, write_in_primary,
 };
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
-const OBJECT_KIND: &str = "Role";
+const KIND: ObjectKind = ObjectKind {
+    type_name: "Role",
+    noun: "role",
+    scope: WatchScope::AclPolicies,
+    not_found: "Requested role does not exist: ACL not found",
+};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -57,10 +63,6 @@ pub(super) fn to_response(state: &State, row: &AclRoleRow) -> Role {
     }
 }
 
-fn not_found() -> ApiError {
-    ApiError::not_found("Requested role does not exist: ACL not found")
-}
-
 /// Handles `GET /v1/acl/roles`: lists all roles, or those linked to the policy in `?policy`.
 pub(crate) async fn roles(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
@@ -71,7 +73,7 @@ pub(crate) async fn roles(ctx: RequestContext) -> Result<Reply, ApiError> {
         let rows = state.acl_roles().filter(|row| has(row));
         Some(rows.map(|row| to_response(state, row)).collect::<Vec<_>>())
     };
-    read(&ctx, WatchScope::AclPolicies, not_found, all).await
+    KIND.read(&ctx, all).await
 }
 
 /// Handles `PUT /v1/acl/role`: creates a role.
@@ -86,23 +88,19 @@ pub(crate) async fn create_role(mut ctx: RequestContext) -> Result<Reply, ApiErr
 /// Handles `/v1/acl/role/:id`: reads, updates or deletes a role.
 pub(crate) async fn role(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
-    let text = ctx.required_param("Missing role ID")?;
-    let id = parse_id(&text, "role")?;
+    let id = parse_id(&ctx.required_param("Missing role ID")?, KIND.noun)?;
     if let Some(reply) = write_in_primary(&mut ctx).await? {
         return Ok(reply);
     }
     match ctx.verb {
         Verb::Get => {
             let find = |state: &State| state.acl_role(&id).map(|row| to_response(state, row));
-            read(&ctx, WatchScope::AclPolicies, not_found, find).await
+            KIND.read(&ctx, find).await
         }
         Verb::Delete => {
             let permit = authorize_write(&ctx)?;
-            if delete(&ctx, &permit, acl_delete::Row::Role(id)).await? {
-                Ok(Reply::bool(true))
-            } else {
-                Err(ApiError::not_found("Cannot find role to delete"))
-            }
+            KIND.delete_existing(&ctx, &permit, acl_delete::Row::Role(id))
+                .await
         }
         _ => write(ctx, Some(id)).await,
     }
@@ -113,21 +111,19 @@ pub(crate) async fn role_by_name(ctx: RequestContext) -> Result<Reply, ApiError>
     check_enabled(&ctx)?;
     let name = ctx.required_param("Missing role Name")?;
     let find = |state: &State| state.acl_role_by_name(&name).map(|row| to_response(state, row));
-    read(&ctx, WatchScope::AclPolicies, not_found, find).await
+    KIND.read(&ctx, find).await
 }
 
 async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiError> {
-    let bad_body = |cause: DecodeError| super::decode_error(OBJECT_KIND, &cause);
-    let mut object = body(&mut ctx, OBJECT_KIND).await?;
-    let body_id = object.string("ID").map_err(bad_body)?;
-    let (name, description) = (
-        object.string("Name").map_err(bad_body)?,
-        object.string("Description").map_err(bad_body)?,
-    );
-    let attachments = Attachments::read(&mut object).map_err(bad_body)?;
-    object.skip(&["Hash", "CreateIndex", "ModifyIndex", "Namespace", "Partition"]);
-    object.finish().map_err(bad_body)?;
-    check_body_id(OBJECT_KIND, id.as_ref(), &body_id)?;
+    let take_fields = |object: &mut Object| {
+        let body_id = object.string("ID")?;
+        let (name, description) = (object.string("Name")?, object.string("Description")?);
+        let attachments = Attachments::read(object)?;
+        object.skip(&["Hash"]);
+        Ok((body_id, name, description, attachments))
+    };
+    let (body_id, name, description, attachments) = KIND.decode(&mut ctx, take_fields).await?;
+    check_body_id(KIND.type_name, id.as_ref(), &body_id)?;
     let permit = authorize_write(&ctx)?;
     let reject = |text: String| Err(ApiError::internal(text));
     if name.is_empty() {
@@ -150,7 +146,7 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
         |id| Some(Bytes::copy_from_slice(id)),
         |name| Some(&view.acl_policy_by_name(name)?.id),
     )?;
-    attachments.check(OBJECT_KIND)?;
+    attachments.check(KIND.type_name)?;
     let row = AclRoleRow {
         id: id.clone().unwrap_or_else(new_id),
         name,
@@ -163,10 +159,7 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
     };
     drop(view);
     let row_id = row.id.clone();
-    set(&ctx, &permit, acl_set::Row::Role(row), is_new).await?;
-    let view = ctx.api.node.view();
-    let written = view.acl_role(&row_id);
-    let written =
-        written.ok_or_else(|| ApiError::internal("the role was deleted immediately after it was written"))?;
-    Ok(Reply::json(&to_response(&view, written)))
+    let find = |state: &State| state.acl_role(&row_id).map(|row| to_response(state, row));
+    KIND.store(&ctx, &permit, acl_set::Row::Role(row), is_new, find)
+        .await
 }

@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::{
     Attachments, BODY_MAX_BYTES, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy, authorize_write, body,
     check_enabled, delete, format_id, format_time, hash, links, new_id, parse_body, parse_id, parse_time,
-    propose, read, read_authorized, resolve, to_links, to_node_identities, to_service_identities,
+    propose, read, read_authorized, read_back, resolve, to_links, to_node_identities, to_service_identities,
     to_templated_policies,
 };
 use crate::request::acl::Permit;
@@ -319,11 +319,13 @@ pub(super) async fn store_token(
         row: Some(acl_set::Row::Token(row)),
     }));
     propose(ctx, permit, command).await?;
-    let view = ctx.api.node.view();
-    let written = view.acl_token(&id);
-    let written = written
-        .ok_or_else(|| ApiError::internal("the token was deleted immediately after it was written"))?;
-    Ok(Reply::json(&to_response(&view, written, true)))
+    read_back_token(ctx, &id)
+}
+
+/// Responds with the token that the request has just written, including its secret.
+fn read_back_token(ctx: &RequestContext, accessor: &[u8]) -> Result<Reply, ApiError> {
+    let find = |state: &State| state.acl_token(accessor).map(|row| to_response(state, row, true));
+    read_back(ctx, "token", find)
 }
 
 /// Returns the expiration time of a token created at `now`, in Unix nanoseconds, or 0 if it never expires.
@@ -635,9 +637,5 @@ pub(crate) async fn bootstrap(mut ctx: RequestContext) -> Result<Reply, ApiError
         // cannot permit another one.
         let _ = tokio::fs::remove_file(file).await;
     }
-    let view = ctx.api.node.view();
-    let written = view.acl_token(&id);
-    let written = written
-        .ok_or_else(|| ApiError::internal("the token was deleted immediately after it was written"))?;
-    Ok(Reply::json(&to_response(&view, written, true)))
+    read_back_token(&ctx, &id)
 }
