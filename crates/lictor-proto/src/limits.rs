@@ -82,3 +82,8 @@ pub const HISTORY_ROW_BYTES: u64 = 160;
 /// Maximum number of keys whose recursive deletion one command records in the history. It exceeds the number that
 /// fits in [`RETENTION_DEFAULT_BYTES`].
 pub const HISTORY_DELETED_KEYS_MAX: usize = 500_000;
+
+/// Returns the time by which a blocking query may exceed its `wait`. Consul's clients allow for this much.
+pub fn wait_jitter_max(wait: Duration) -> Duration {
+    wait / 16
+}

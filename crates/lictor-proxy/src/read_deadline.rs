@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lictor_node::{Destination, hold_timeout};
+use lictor_proto::limits::wait_jitter_max;
 use parking_lot::Mutex;
 use tokio::time::{sleep, sleep_until};
 
@@ -96,23 +97,20 @@ impl ReadDeadline {
 /// Waits until the attempt that was sent at `sent` must be repeated. Never returns for an attempt that was sent after
 /// that time, because the server responds to it without waiting.
 pub(crate) async fn attempt_late(request: &ForwardedRequest, sent: Instant) {
-    let due = request
-        .wait
-        .and_then(|wait| request.arrived.checked_add(with_jitter(wait) + REPEAT_AFTER));
+    let due = request.wait.and_then(|wait| {
+        request
+            .arrived
+            .checked_add(wait + wait_jitter_max(wait) + REPEAT_AFTER)
+    });
     match due.filter(|due| sent < *due) {
         Some(due) => sleep_until(due.into()).await,
         None => pending().await,
     }
 }
 
-/// Returns the longest time for which a server blocks a query with this `?wait`.
-fn with_jitter(wait: Duration) -> Duration {
-    wait + wait / 16
-}
-
 /// Returns the longest time that a working server can take to respond to a query with this `?wait`.
 fn longest_response_time(wait: Duration) -> Duration {
-    with_jitter(wait).max(hold_timeout())
+    (wait + wait_jitter_max(wait)).max(hold_timeout())
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use hyper::http::request::Parts;
 use lictor_auth::now_ns;
 use lictor_http_transport::{Caller, UnreadBody};
 use lictor_node::{Consistency, ReadError, ReadMeta, hold_timeout};
+use lictor_proto::limits::wait_jitter_max;
 use lictor_proxy::{BodyBudget, ReplayBody, X_WAITED_MS};
 use lictor_state::State;
 use smallvec::SmallVec;
@@ -445,7 +446,7 @@ impl RequestContext {
     /// if it does not block.
     pub(crate) fn time_until_deadline(&self, wait: Duration) -> Duration {
         let hold = hold_timeout().saturating_sub(self.waited());
-        let left = (wait + wait / 16)
+        let left = (wait + wait_jitter_max(wait))
             .max(hold)
             .saturating_sub(self.arrived.elapsed());
         left.max(

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use hyper::header::HeaderValue;
 use lictor_node::{Consistency, ReadError, ReadMeta, Topic, Waiter};
 use lictor_proto::LogIndex;
+use lictor_proto::limits::wait_jitter_max;
 use lictor_state::{Dirty, State, WatchScope};
 use tokio::sync::watch;
 use tokio::time::Sleep;
@@ -582,12 +583,14 @@ impl Wait {
     }
 }
 
-/// Adds up to `wait / 32` of random jitter, so that queries that started together do not time out together.
-/// Clients allow for `wait / 16`, which leaves the other half to confirm the leader and to respond.
+/// Adds random jitter, so that queries that started together do not time out together. It uses up to half of
+/// [`wait_jitter_max`], which leaves the other half to confirm the leader and to respond.
 fn with_jitter(wait: Duration) -> Duration {
     static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let random = SEED.hash_one(COUNT.fetch_add(1, Ordering::Relaxed));
-    let jitter_max_us = u64::try_from(wait.as_micros() / 32).unwrap_or(u64::MAX).max(1);
+    let jitter_max_us = u64::try_from(wait_jitter_max(wait).as_micros() / 2)
+        .unwrap_or(u64::MAX)
+        .max(1);
     wait + Duration::from_micros(random % jitter_max_us)
 }

@@ -16,6 +16,7 @@ use hyper::{Response, StatusCode};
 use lictor_auth::{DownPolicy, now_ns};
 use lictor_node::{ReadError, UNREACHABLE_MESSAGE};
 use lictor_proto::Sha256;
+use lictor_proto::limits::wait_jitter_max;
 use lictor_proxy::ForwardError;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -182,7 +183,7 @@ impl LastResults {
                 sleep_until(due).await;
             }
             if pool.proxy.has_server() {
-                sleep(wait / 16 + RESPONSE_GRACE).await;
+                sleep(wait_jitter_max(wait) + RESPONSE_GRACE).await;
             }
         };
         let attempt = tokio::select! {
