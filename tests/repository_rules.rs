@@ -97,6 +97,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-filter",
             "lictor-proto",
             "lictor-state",
+            "lictor-outbound",
             "lictor-node",
             "lictor-agent",
         ],

@@ -42,10 +42,8 @@ pub use agent::{
 pub use alias_check::{AliasAuthorizer, AliasPermissions, AliasTarget};
 pub use connect_ca::CertificateAuthority;
 pub use content_hash::content_hash;
-pub use lictor_outbound::{InvalidCaPem, redact_password};
 pub use local_state::{LocalError, ScriptPolicy, is_reserved_for_others};
 pub use node_row::node_row;
-pub use probe::http::{FetchError, HttpResponse, fetch, validate_ca_pem};
 pub use service_definition::{
     CheckDefinition, CheckKind, DefinitionError, Health, InvalidDefinition, ServiceDefinition,
 };

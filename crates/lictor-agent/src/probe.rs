@@ -2,7 +2,7 @@
 
 mod grpc;
 mod h2ping;
-pub(crate) mod http;
+mod http;
 mod script;
 mod tls;
 
@@ -44,7 +44,7 @@ pub(crate) async fn run(
     match &definition.kind {
         CheckKind::Http(request) => {
             let cause = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
-            let timeout_message = || http::FetchError::new(request, cause).to_string();
+            let timeout_message = || lictor_outbound::FetchError::new(request, cause).to_string();
             with_timeout(
                 timeout,
                 http::check(request, max_bytes, agent_tls),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use lictor_outbound::HttpRequest;
 use lictor_proto::go_json::{self, DecodeError, Object};
 use lictor_proto::limits::COPIED_BYTES_MAX;
 use lictor_proto::v1::{CheckRow, ServiceAddress, ServiceRow};
@@ -202,26 +203,6 @@ pub struct Alias {
     /// Token of the caller that registered the check, whose permissions limit the checks that it mirrors. `None`
     /// for a check from a configuration file, which has no such limit.
     pub reader: Option<Secret>,
-}
-
-/// The request that an HTTP check sends.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct HttpRequest {
-    /// Request URL.
-    pub url: String,
-    /// Request method. Defaults to GET.
-    pub method: String,
-    /// Request headers. Each name can have several values.
-    pub header: BTreeMap<String, Vec<String>>,
-    /// Request body.
-    pub body: String,
-    /// Whether to treat a redirect as the final response instead of following it.
-    pub disable_redirects: bool,
-    /// Server name to verify the certificate against. Defaults to the URL's host.
-    pub tls_server_name: String,
-    /// Whether to skip certificate verification.
-    pub tls_skip_verify: bool,
 }
 
 /// A check definition as registered with the agent.

@@ -1,11 +1,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use lictor_outbound::HttpRequest;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::service_definition::{HttpRequest, OUTPUT_MAX_BYTES};
+use crate::service_definition::OUTPUT_MAX_BYTES;
 
 async fn run(definition: &CheckDefinition) -> CheckResult {
     super::run(definition, OUTPUT_MAX_BYTES, None).await

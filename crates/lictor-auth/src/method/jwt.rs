@@ -152,7 +152,7 @@ impl KeyConfig {
                 return Err(format!("'{name}' should not be set unless '{url_name}' is set"));
             }
             if !ca_certs.is_empty() {
-                lictor_agent::validate_ca_pem(ca_certs)
+                lictor_outbound::parse_ca_pem(ca_certs)
                     .map_err(|cause| format!("error checking {name}: {cause}"))?;
             }
         }

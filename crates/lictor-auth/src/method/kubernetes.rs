@@ -1,6 +1,6 @@
 //! The `kubernetes` auth method: verifies a service account token with the Kubernetes `TokenReview` API.
 
-use lictor_agent::service_definition::HttpRequest;
+use lictor_outbound::HttpRequest;
 use lictor_proto::go_json::Object;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -64,7 +64,7 @@ impl KubernetesConfig {
                 return Err(format!("Config.{name} is required"));
             }
         }
-        lictor_agent::validate_ca_pem(&self.ca_certs).map_err(
+        lictor_outbound::parse_ca_pem(&self.ca_certs).map_err(
             |_| "error parsing kubernetes ca cert: data does not contain any valid RSA or ECDSA certificates",
         )?;
         if self.token.is_empty() {

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use http::StatusCode;
-use lictor_agent::redact_password;
-use lictor_agent::service_definition::HttpRequest;
+use lictor_outbound::{HttpRequest, redact_password};
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
@@ -36,9 +35,7 @@ pub(super) async fn send(request: &HttpRequest, ca_certs: &str) -> Result<(Statu
     static REQUEST_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_REQUESTS_MAX);
     let response = async {
         let _permit = REQUEST_PERMITS.acquire().await;
-        lictor_agent::fetch(request, ca_certs)
-            .await
-            .map_err(|error| error.to_string())
+        request.fetch(ca_certs).await.map_err(|error| error.to_string())
     };
     let response = tokio::time::timeout(REQUEST_TIMEOUT, response).await;
     let response =
