@@ -91,7 +91,7 @@ pub(crate) async fn nodes(ctx: RequestContext) -> Result<Reply, ApiError> {
             })
         },
     };
-    params.read(&ctx, Topic::Row(WatchScope::Nodes, b""), view).await
+    params.read(&ctx, WatchScope::Nodes, "", view).await
 }
 
 /// Handles `GET /v1/catalog/services`: returns each service name with the tags of all its instances.
@@ -139,9 +139,7 @@ pub(crate) async fn services(ctx: RequestContext) -> Result<Reply, ApiError> {
             })
         },
     };
-    params
-        .read(&ctx, Topic::Row(WatchScope::Services, b""), view)
-        .await
+    params.read(&ctx, WatchScope::Services, "", view).await
 }
 
 /// Handles `GET /v1/catalog/service/:service`.
@@ -177,13 +175,7 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
             })
         },
     };
-    params
-        .read(
-            &ctx,
-            Topic::Row(WatchScope::Service, name.to_lowercase().as_bytes()),
-            view,
-        )
-        .await
+    params.read(&ctx, WatchScope::Service, &name, view).await
 }
 
 /// Handles `GET /v1/catalog/node/:node`. Responds with `null` for an unknown node.
@@ -219,13 +211,7 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
             })
         },
     };
-    params
-        .read(
-            &ctx,
-            Topic::Row(WatchScope::Node, name.to_lowercase().as_bytes()),
-            view,
-        )
-        .await
+    params.read(&ctx, WatchScope::Node, &name, view).await
 }
 
 /// Handles `GET /v1/catalog/node-services/:node`: returns a node with its services as a list.
@@ -268,13 +254,7 @@ pub(crate) async fn node_services(ctx: RequestContext) -> Result<Reply, ApiError
             })
         },
     };
-    params
-        .read(
-            &ctx,
-            Topic::Row(WatchScope::Node, name.to_lowercase().as_bytes()),
-            view,
-        )
-        .await
+    params.read(&ctx, WatchScope::Node, &name, view).await
 }
 
 /// Handles `GET /v1/catalog/connect/:service`. Lictor has no service mesh, so the list of proxies is always
@@ -292,9 +272,7 @@ pub(super) async fn empty_mesh_list(ctx: &RequestContext, params: &ListParams) -
         index: |state: &State| state.scope_index(WatchScope::Services).0,
         render: |_: &Arc<State>| Reply::json_bytes(&b"[]"[..]),
     };
-    params
-        .read(ctx, Topic::Row(WatchScope::Services, b""), view)
-        .await
+    params.read(ctx, WatchScope::Services, "", view).await
 }
 
 /// Handles `PUT /v1/catalog/register`.
@@ -565,14 +543,20 @@ impl ListParams {
         }
     }
 
-    /// Serves the list, blocking first if the client passed `?index`.
+    /// Serves the list, blocking first if the client passed `?index`. The query watches the node or service
+    /// `name` in `scope`. For a scope that is a whole table, `name` is empty.
     pub(super) async fn read(
         &self,
         ctx: &RequestContext,
-        topic: Topic<'_>,
+        scope: WatchScope,
+        name: &str,
         view: FnView<impl Fn(&State) -> u64, impl Fn(&Arc<State>) -> Reply>,
     ) -> Result<Reply, ApiError> {
-        let topics = [topic, Topic::Row(WatchScope::Nodes, b"")];
+        let name = name.to_lowercase();
+        let topics = [
+            Topic::Row(scope, name.as_bytes()),
+            Topic::Row(WatchScope::Nodes, b""),
+        ];
         let topics = &topics[..=usize::from(self.depends_on_nodes)];
         let FnView { index, render } = view;
         let view = FnView {

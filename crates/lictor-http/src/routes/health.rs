@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use lictor_filter::catalog;
-use lictor_node::Topic;
 use lictor_proto::v1::{CheckRow, NodeRow, ServiceRow};
 use lictor_state::{State, WatchScope};
 
@@ -28,13 +27,7 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
             checks(&params, state, None, move |state, _| state.checks_of_node(&name))
         },
     };
-    params
-        .read(
-            &ctx,
-            Topic::Row(WatchScope::Node, name.to_lowercase().as_bytes()),
-            view,
-        )
-        .await
+    params.read(&ctx, WatchScope::Node, &name, view).await
 }
 
 /// Handles `GET /v1/health/checks/:service`: returns the checks of a service's instances, without node
@@ -60,13 +53,7 @@ pub(crate) async fn service_checks(ctx: RequestContext) -> Result<Reply, ApiErro
             })
         },
     };
-    params
-        .read(
-            &ctx,
-            Topic::Row(WatchScope::Service, name.to_lowercase().as_bytes()),
-            view,
-        )
-        .await
+    params.read(&ctx, WatchScope::Service, &name, view).await
 }
 
 /// Handles `GET /v1/health/state/:state`. The state `any` matches all checks.
@@ -94,7 +81,7 @@ pub(crate) async fn state(ctx: RequestContext) -> Result<Reply, ApiError> {
             )
         },
     };
-    params.read(&ctx, Topic::Row(WatchScope::Checks, b""), view).await
+    params.read(&ctx, WatchScope::Checks, "", view).await
 }
 
 /// Handles `GET /v1/health/service/:service`: returns instances with their service and node checks.
@@ -147,13 +134,7 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
             })
         },
     };
-    params
-        .read(
-            &ctx,
-            Topic::Row(WatchScope::Service, name.to_lowercase().as_bytes()),
-            view,
-        )
-        .await
+    params.read(&ctx, WatchScope::Service, &name, view).await
 }
 
 /// Handles `GET /v1/health/connect/:service` and `/v1/health/ingress/:service`. Lictor has no service mesh,
