@@ -282,3 +282,10 @@ impl AclObjectKind {
 fn clear_fields(row: &mut Map<String, Value>) {
     row.retain(|field, _| field == "ID" || field == "Name");
 }
+
+fn require_name(name: &str) -> CommandResult {
+    if name.is_empty() {
+        return Err(CommandError("Must specify the -name parameter".to_owned()));
+    }
+    Ok(())
+}

@@ -3,7 +3,9 @@
 use lictor_client::Client;
 use serde_json::{Map, Value, json};
 
-use super::{AclObjectKind, CommandError, CommandResult, Ui, clear_fields, fields, output, read_text_arg};
+use super::{
+    AclObjectKind, CommandError, CommandResult, Ui, clear_fields, fields, output, read_text_arg, require_name,
+};
 use crate::args::acl::{AuthMethodArgs, AuthMethodCommand, AuthMethodUpdateArgs};
 
 const KIND: AclObjectKind = AclObjectKind {
@@ -41,13 +43,6 @@ pub(super) async fn run(command: AuthMethodCommand, ui: &mut Ui<'_>) -> CommandR
         }
         AuthMethodCommand::Update(args) => update(*args, ui).await,
     }
-}
-
-fn require_name(name: &str) -> CommandResult {
-    if name.is_empty() {
-        return Err(CommandError("Must specify the -name parameter".to_owned()));
-    }
-    Ok(())
 }
 
 async fn find(name: &str, client: &Client) -> Result<Map<String, Value>, CommandError> {

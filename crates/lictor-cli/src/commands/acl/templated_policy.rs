@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use lictor_client::ApiRequest;
 use serde_json::Value;
 
-use super::{CommandError, CommandResult, Ui, output, policy, variables};
+use super::{CommandError, CommandResult, Ui, output, policy, require_name, variables};
 use crate::args::OutputFormat;
 use crate::args::acl::{NameReadArgs, OutputArgs, PreviewArgs, TemplatedPolicyCommand};
 use crate::commands::print_json;
@@ -16,13 +16,6 @@ pub(super) async fn run(command: TemplatedPolicyCommand, ui: &mut Ui<'_>) -> Com
         TemplatedPolicyCommand::Preview(args) => preview(&args, ui).await,
         TemplatedPolicyCommand::Read(args) => read(&args, ui).await,
     }
-}
-
-fn require_name(name: &str) -> CommandResult {
-    if name.is_empty() {
-        return Err(CommandError("Must specify the -name parameter".to_owned()));
-    }
-    Ok(())
 }
 
 async fn list(args: &OutputArgs, ui: &mut Ui<'_>) -> CommandResult {
