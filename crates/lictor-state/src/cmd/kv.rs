@@ -11,7 +11,8 @@ use crate::composite_key::{Key, TombstoneKind, reap_key};
 use crate::row::{IndexedKey, KvFields, KvRow};
 use crate::{Dirty, Effect, LargeValue, Table, TableRow, Value};
 
-/// The flags with which Consul's clients mark the keys of a semaphore.
+/// The flags with which Consul's clients mark the keys of a semaphore. `lictor-client` has the same constant,
+/// because it is published without the server's crates.
 const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 
 impl Apply<'_> {
