@@ -285,7 +285,7 @@ mod tests {
             value: "v".into(),
             flags: 7,
             cas: Some(0),
-            author: None,
+            ..KvSet::default()
         });
 
         let bytes = command.clone().to_entry_bytes();

@@ -171,9 +171,7 @@ fn bench_key_listing(mut log_index: u64) {
         let command = Command::KvSet(KvSet {
             key,
             value: Bytes::from_static(&VALUE),
-            flags: 0,
-            cas: None,
-            author: None,
+            ..KvSet::default()
         });
         state.apply(next(&mut log_index), Term(1), &command, &mut effects);
         effects.clear();
@@ -203,8 +201,7 @@ fn set_flags(number: u64, flags: u64) -> Command {
         key: key(number).into(),
         value: Bytes::from_static(&VALUE),
         flags,
-        cas: None,
-        author: None,
+        ..KvSet::default()
     })
 }
 

@@ -21,7 +21,7 @@
 //! use lictor_state::{Effects, Outcome, State};
 //!
 //! let (mut state, mut effects) = (State::default(), Effects::default());
-//! let set = Command::KvSet(KvSet { key: "a/b".into(), value: "1".into(), flags: 0, cas: Some(0), author: None });
+//! let set = Command::KvSet(KvSet { key: "a/b".into(), value: "1".into(), cas: Some(0), ..KvSet::default() });
 //! let before = state.clone();
 //!
 //! assert!(matches!(state.apply(LogIndex(7), Term(1), &set, &mut effects), Outcome::Bool(true)));

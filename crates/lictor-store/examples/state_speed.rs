@@ -98,9 +98,7 @@ fn apply(state: &mut State, keys: std::ops::Range<u64>) -> WriteSet {
         let command = Command::KvSet(KvSet {
             key: format!("service/{scattered:016x}/config").into(),
             value: value.into(),
-            flags: 0,
-            cas: None,
-            author: None,
+            ..KvSet::default()
         });
         state.apply(LogIndex(state.applied().0.0 + 1), Term(1), &command, &mut effects);
     }

@@ -18,9 +18,7 @@ fn command(index: u64) -> Option<Command> {
     let set = KvSet {
         key: format!("key{}", index % 5).into(),
         value: format!("value {index}").into(),
-        flags: 0,
-        cas: None,
-        author: None,
+        ..KvSet::default()
     };
     (!index.is_multiple_of(3)).then_some(Command::KvSet(set))
 }

@@ -27,8 +27,7 @@ fn state(keys: u64) -> State {
             key: format!("dir{}/key{index:05}", index % 2).into(),
             value: format!("value {index}").into(),
             flags: index,
-            cas: None,
-            author: None,
+            ..KvSet::default()
         };
         state.apply(LogIndex(index), Term(1), &Command::KvSet(set), &mut out);
     }

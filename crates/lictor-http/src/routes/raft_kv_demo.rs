@@ -143,9 +143,7 @@ async fn post(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let set = v1::KvSet {
         key: key.into(),
         value: value.into(),
-        flags: 0,
-        cas: None,
-        author: None,
+        ..v1::KvSet::default()
     };
     write(&ctx, &permit, Command::KvSet(set)).await
 }

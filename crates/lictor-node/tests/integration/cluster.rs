@@ -198,9 +198,7 @@ async fn try_set(node: &Node, key: &str, value: &str) -> Result<(), ProposeError
     let set = KvSet {
         key: key.to_owned().into(),
         value: value.to_owned().into(),
-        flags: 0,
-        cas: None,
-        author: None,
+        ..KvSet::default()
     };
     node.propose(Command::KvSet(set)).await.map(|_| ())
 }
@@ -281,9 +279,8 @@ async fn forwarded_write_returns_explained_outcome() {
         Command::KvSet(KvSet {
             key: "k".into(),
             value: "v".into(),
-            flags: 0,
             cas: Some(cas),
-            author: None,
+            ..KvSet::default()
         })
     };
 

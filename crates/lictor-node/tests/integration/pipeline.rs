@@ -109,9 +109,8 @@ fn set(key: &str, value: &str, cas: Option<u64>) -> Command {
     Command::KvSet(KvSet {
         key: key.to_owned().into(),
         value: value.to_owned().into(),
-        flags: 0,
         cas,
-        author: None,
+        ..KvSet::default()
     })
 }
 

@@ -61,9 +61,7 @@ async fn set(node: &Node, key: &str, value: &str) -> u64 {
     let set = KvSet {
         key: key.to_owned().into(),
         value: value.to_owned().into(),
-        flags: 0,
-        cas: None,
-        author: None,
+        ..KvSet::default()
     };
     node.propose(Command::KvSet(set)).await.unwrap();
     node.view().kv_get(key.as_bytes()).unwrap().modify_index()

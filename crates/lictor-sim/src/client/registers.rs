@@ -244,8 +244,7 @@ fn set(key: &Bytes, value: u64, count: u64, cas: Option<u64>) -> Request {
     Request::Write(Box::new(Command::KvSet(KvSet {
         key,
         value,
-        flags: 0,
         cas,
-        author: None,
+        ..KvSet::default()
     })))
 }

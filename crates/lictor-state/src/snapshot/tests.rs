@@ -30,8 +30,7 @@ fn state(keys: u64) -> State {
             key: format!("some/key/{index:08}").into(),
             value: Bytes::from(vec![b'v'; 100]),
             flags: index,
-            cas: None,
-            author: None,
+            ..KvSet::default()
         };
         state.apply(LogIndex(index), Term(1), &Command::KvSet(set), &mut out);
     }

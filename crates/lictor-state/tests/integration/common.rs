@@ -176,9 +176,7 @@ pub(crate) fn set(key: &str, value: &str) -> Command {
     Command::KvSet(v1::KvSet {
         key: bytes(key),
         value: bytes(value),
-        flags: 0,
-        cas: None,
-        author: None,
+        ..v1::KvSet::default()
     })
 }
 
@@ -186,9 +184,8 @@ pub(crate) fn cas(key: &str, value: &str, index: u64) -> Command {
     Command::KvSet(v1::KvSet {
         key: bytes(key),
         value: bytes(value),
-        flags: 0,
         cas: Some(index),
-        author: None,
+        ..v1::KvSet::default()
     })
 }
 
@@ -211,10 +208,9 @@ pub(crate) fn lock(key: &str, value: &str, session: &str, checked_at: u64) -> Co
     Command::KvLock(v1::KvLock {
         key,
         value,
-        flags: 0,
         session,
         checked_at,
-        author: None,
+        ..v1::KvLock::default()
     })
 }
 
@@ -226,10 +222,9 @@ pub(crate) fn enqueue(key: &str, value: &str, session: &str, checked_at: u64, re
         lock: Some(v1::KvLock {
             key,
             value,
-            flags: 0,
             session,
             checked_at,
-            author: None,
+            ..v1::KvLock::default()
         }),
         request_id: Bytes::copy_from_slice(&[request]),
     })
@@ -251,9 +246,8 @@ pub(crate) fn unlock(key: &str, value: &str, session: &str) -> Command {
     Command::KvUnlock(v1::KvUnlock {
         key,
         value,
-        flags: 0,
         session,
-        author: None,
+        ..v1::KvUnlock::default()
     })
 }
 
@@ -349,9 +343,9 @@ pub(crate) fn kv_op(verb: v1::KvVerb, key: &str, value: &str, index: u64, sessio
         verb: verb.into(),
         key,
         value,
-        flags: 0,
         index,
         session,
+        ..v1::KvTxnOp::default()
     };
     v1::TxnOp {
         op: Some(txn_op::Op::Kv(op)),

@@ -414,15 +414,14 @@ impl Model {
                     key,
                     value,
                     flags,
-                    cas: None,
-                    author: None,
+                    ..v1::KvSet::default()
                 }),
                 KvVerb::Cas => self.set(&v1::KvSet {
                     key,
                     value,
                     flags,
                     cas: Some(op.index),
-                    author: None,
+                    ..v1::KvSet::default()
                 }),
                 KvVerb::Lock => self.lock(&v1::KvLock {
                     key,
@@ -430,14 +429,14 @@ impl Model {
                     flags,
                     session,
                     checked_at: txn.checked_at,
-                    author: None,
+                    ..v1::KvLock::default()
                 }),
                 KvVerb::Unlock => self.unlock(&v1::KvUnlock {
                     key,
                     value,
                     flags,
                     session,
-                    author: None,
+                    ..v1::KvUnlock::default()
                 }),
                 KvVerb::Delete => self.delete(&key, None),
                 KvVerb::DeleteCas => self.delete(&key, Some(op.index)),

@@ -9,9 +9,7 @@ pub(crate) fn set_ttl(key: &str, value: &str, ttl_ms: u64) -> Command {
     let set = v1::KvSet {
         key: bytes(key),
         value: bytes(value),
-        flags: 0,
-        cas: None,
-        author: None,
+        ..v1::KvSet::default()
     };
     Command::KvSetTtl(v1::KvSetTtl {
         set: Some(set),

@@ -90,8 +90,7 @@ fn set(key: &str, value: &str) -> Command {
         key: key.to_owned().into(),
         value: value.to_owned().into(),
         flags: 1,
-        cas: None,
-        author: None,
+        ..KvSet::default()
     })
 }
 
@@ -196,9 +195,7 @@ fn recursive_delete_works_for_prefixes_without_an_upper_bound() {
         Command::KvSet(KvSet {
             key: key.into(),
             value: "v".into(),
-            flags: 0,
-            cas: None,
-            author: None,
+            ..KvSet::default()
         })
     };
     for command in [

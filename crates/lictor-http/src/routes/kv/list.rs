@@ -281,9 +281,7 @@ mod tests {
             let command = Command::KvSet(v1::KvSet {
                 key: Bytes::copy_from_slice(key.as_bytes()),
                 value: Bytes::from_static(b"v"),
-                flags: 0,
-                cas: None,
-                author: None,
+                ..v1::KvSet::default()
             });
             state.apply(LogIndex(at), Term(1), &command, &mut Effects::default());
         }

@@ -65,8 +65,7 @@ impl Model {
                     value: waiter.value.clone(),
                     flags: waiter.flags,
                     session: waiter.session.clone(),
-                    checked_at: 0,
-                    author: None,
+                    ..v1::KvLock::default()
                 });
             }
             self.remove_waiters(|waiter| waiter.key[..] == key[..] && waiter.session == holder);
