@@ -21,6 +21,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use lictor_proto::limits::CLEANUP_ROWS_MAX;
+use lictor_proto::v1::KvUnlock;
 use lictor_proto::{Command, LogIndex};
 
 use self::history::PendingHistory;
@@ -103,23 +104,25 @@ impl<'a> Apply<'a> {
         self.author = command.author().map(Author::from_proto);
         self.release_command_key(command);
         let result = match command {
-            Command::KvSet(set) => Ok(self.kv_set(&set.key, &set.value, set.flags, set.cas)),
+            Command::KvSet(set) => Ok(self.kv_set_command(set)),
             Command::KvDelete(delete) => Ok(self.kv_delete(&delete.key, delete.cas)),
             Command::KvDeleteTree(delete) => {
                 self.kv_delete_tree(&delete.prefix);
                 Ok(true)
             }
-            Command::KvLock(lock) => {
-                self.kv_lock(&lock.key, &lock.value, lock.flags, &lock.session, lock.checked_at)
-            }
+            Command::KvLock(lock) => self.kv_lock_command(lock),
             Command::KvLockEnqueue(acquire) => {
                 let outcome = self.kv_lock_enqueue(acquire);
                 self.finish();
                 return outcome.unwrap_or_else(Outcome::Failed);
             }
-            Command::KvUnlock(unlock) => {
-                self.kv_unlock(&unlock.key, &unlock.value, unlock.flags, &unlock.session)
-            }
+            Command::KvUnlock(KvUnlock {
+                key,
+                value,
+                flags,
+                session,
+                author: _,
+            }) => self.kv_unlock(key, value, *flags, session),
             Command::Txn(txn) => return self.txn(txn),
             Command::SessionCreate(create) => match &create.session {
                 Some(session) => self.session_create(session),

@@ -94,6 +94,9 @@ impl Author {
 }
 
 /// The fields of a [`KvRow`], as passed to [`KvRow::new`].
+///
+/// Code that must handle a new field, such as the encoding and apply, names every field, and so fails to compile until it
+/// does. Other code uses `..`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KvFields<'a> {
     /// The full key.

@@ -227,17 +227,27 @@ pub(crate) fn encode_kv_with_digest(row: &KvRow, bytes: &mut Vec<u8>) {
 
 /// Appends the fields of a KV row, with `value` in place of its value. `stub_bit` is [`HAS_STUB`] or 0.
 fn encode_kv(row: &KvRow, stub_bit: u64, value: &[u8], bytes: &mut Vec<u8>) {
-    let session = row.session().unwrap_or_default().as_bytes();
-    let author = row.author();
-    let acquire_index = Some(row.acquire_index()).filter(|index| *index != 0);
+    let KvFields {
+        key: _,
+        value: _,
+        flags,
+        session,
+        acquire_index,
+        create_index,
+        modify_index,
+        lock_index,
+        author,
+    } = row.fields();
+    let session = session.unwrap_or_default().as_bytes();
+    let acquire_index = Some(acquire_index).filter(|index| *index != 0);
     for number in [
-        row.create_index() | if row.had_ttl() { HAD_TTL } else { 0 },
-        row.modify_index()
+        create_index | if row.had_ttl() { HAD_TTL } else { 0 },
+        modify_index
             | stub_bit
             | author.map_or(0, |_| HAS_AUTHOR)
             | acquire_index.map_or(0, |_| HAS_ACQUIRE_INDEX),
-        row.lock_index(),
-        row.flags(),
+        lock_index,
+        flags,
     ] {
         bytes.extend_from_slice(&number.to_be_bytes());
     }

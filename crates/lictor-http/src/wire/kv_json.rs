@@ -1,6 +1,6 @@
 //! JSON encoding of KV entries in Consul's format.
 
-use lictor_state::KvRow;
+use lictor_state::{KvFields, KvRow};
 
 use super::json;
 
@@ -19,15 +19,25 @@ pub(crate) fn row_len_bound(row: &KvRow) -> usize {
 /// Appends a KV entry with the contents `value`, in Consul's field order. `Session` is present only while the key
 /// is locked, and an empty value is `null`.
 pub(crate) fn push_row(out: &mut Vec<u8>, row: &KvRow, value: &[u8]) {
-    let key = row.key();
+    let KvFields {
+        key,
+        value: _,
+        flags,
+        session,
+        acquire_index: _,
+        create_index,
+        modify_index,
+        lock_index,
+        author: _,
+    } = row.fields();
     // Reserve once, so that a large value is not copied again for the fields that follow it.
     out.reserve(ROW_FIXED_BYTES + key.len() + value.len().div_ceil(3) * 4);
     out.extend_from_slice(b"{\"LockIndex\":");
-    json::push_u64(out, row.lock_index());
+    json::push_u64(out, lock_index);
     out.extend_from_slice(b",\"Key\":");
     json::push_str(out, key);
     out.extend_from_slice(b",\"Flags\":");
-    json::push_u64(out, row.flags());
+    json::push_u64(out, flags);
     if value.is_empty() {
         out.extend_from_slice(b",\"Value\":null");
     } else {
@@ -35,13 +45,13 @@ pub(crate) fn push_row(out: &mut Vec<u8>, row: &KvRow, value: &[u8]) {
         base64_simd::STANDARD.encode_append(value, out);
         out.push(b'"');
     }
-    if let Some(session) = row.session().filter(|id| !id.is_empty()) {
+    if let Some(session) = session.filter(|id| !id.is_empty()) {
         out.extend_from_slice(b",\"Session\":");
         json::push_str(out, session.as_bytes());
     }
     out.extend_from_slice(b",\"CreateIndex\":");
-    json::push_u64(out, row.create_index());
+    json::push_u64(out, create_index);
     out.extend_from_slice(b",\"ModifyIndex\":");
-    json::push_u64(out, row.modify_index());
+    json::push_u64(out, modify_index);
     out.push(b'}');
 }

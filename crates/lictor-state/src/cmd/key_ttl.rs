@@ -16,7 +16,7 @@ impl Apply<'_> {
     /// unchanged, so a client can keep a key alive without waking its watchers.
     pub(super) fn kv_set_ttl(&mut self, command: &v1::KvSetTtl) -> bool {
         let Some(set) = &command.set else { return false };
-        if !self.kv_set(&set.key, &set.value, set.flags, set.cas) {
+        if !self.kv_set_command(set) {
             return false;
         }
         let row = Arc::new(KvTtlRow {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use lictor_proto::SessionId;
 use lictor_proto::limits::CLEANUP_ROWS_MAX;
-use lictor_proto::v1::LockEndReason;
+use lictor_proto::v1::{KvSet, LockEndReason};
 
 use super::Apply;
 use crate::btree::Tree;
@@ -16,6 +16,18 @@ use crate::{Dirty, Effect, LargeValue, Table, TableRow, Value};
 const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 
 impl Apply<'_> {
+    /// Applies a [`KvSet`] with [`Self::kv_set`]. Its author is already in `self.author`.
+    pub(super) fn kv_set_command(&mut self, command: &KvSet) -> bool {
+        let KvSet {
+            key,
+            value,
+            flags,
+            cas,
+            author: _,
+        } = command;
+        self.kv_set(key, value, *flags, *cas)
+    }
+
     /// Writes a key (Consul's `set` and `cas` operations). The lock holder is preserved and `LockIndex` is
     /// reset to 0.
     ///
@@ -75,11 +87,13 @@ impl Apply<'_> {
         let row = KvRow::new(&KvFields {
             key,
             value: old_value.unwrap_or(value),
+            flags: new.flags,
+            session: new.session,
             acquire_index: same_holder.map_or(self.index, KvRow::acquire_index),
             create_index,
             modify_index: self.index,
+            lock_index: new.lock_index,
             author: self.author,
-            ..*new
         });
         self.note_change(key, old);
         self.update_lock_holder(

@@ -13,6 +13,19 @@ use crate::row::{KvFields, KvRow};
 use crate::{ApplyError, Effect, Table, TableRow};
 
 impl Apply<'_> {
+    /// Applies a [`v1::KvLock`] with [`Self::kv_lock`]. Its author is already in `self.author`.
+    pub(super) fn kv_lock_command(&mut self, command: &v1::KvLock) -> Result<bool, ApplyError> {
+        let v1::KvLock {
+            key,
+            value,
+            flags,
+            session,
+            checked_at,
+            author: _,
+        } = command;
+        self.kv_lock(key, value, *flags, session, *checked_at)
+    }
+
     /// Acquires a lock (Consul's `acquire` operation) and returns whether it succeeded.
     ///
     /// Only the leader times lock-delays, so it checks them before it proposes the command. `checked_at` is

@@ -46,7 +46,7 @@ impl Apply<'_> {
             }));
         }
         self.check_session(&lock.session)?;
-        if self.kv_lock(&lock.key, &lock.value, lock.flags, &lock.session, lock.checked_at)? {
+        if self.kv_lock_command(lock)? {
             let details = self.state.grant_details(&lock.key);
             self.emit(Effect::LockGranted {
                 request_id: command.request_id.clone(),

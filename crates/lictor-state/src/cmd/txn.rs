@@ -299,12 +299,12 @@ impl Apply<'_> {
 
     fn txn_kv(&mut self, op: &KvTxnOp, checked_at: u64) -> OpResult {
         let KvTxnOp {
+            verb: _,
             key,
             value,
             flags,
             index,
             session,
-            ..
         } = op;
         let quoted = || quote(key);
         let to_message = |error: ApplyError| error.to_string();
