@@ -59,6 +59,13 @@ fn check_writable<T: rocksdb::ThreadMode>(db: &rocksdb::DBWithThreadMode<T>) -> 
     write_stall::write_without_wal(db, rocksdb::WriteBatch::default)
 }
 
+/// The size from which RocksDB may replace a manifest with a compact one. It waits longer if the database has many files.
+///
+/// Each flush and compaction appends to the manifest, and a start reads all of it. With RocksDB's default of 1 GiB, the
+/// manifest of a small but busy checkpoint would grow for months.
+#[cfg(feature = "rocksdb")]
+const MANIFEST_ROLL_BYTES: usize = 1 << 20;
+
 /// Returns the options that all RocksDB databases start from.
 #[cfg(feature = "rocksdb")]
 fn base_options() -> rocksdb::Options {
@@ -74,6 +81,7 @@ fn base_options() -> rocksdb::Options {
     write_stall::stop_at(&mut options, 36);
     options.set_stats_dump_period_sec(0);
     options.set_keep_log_file_num(2);
+    options.set_max_manifest_file_size(MANIFEST_ROLL_BYTES);
     options.set_log_level(rocksdb::LogLevel::Warn);
     options
 }

@@ -381,6 +381,23 @@ fn interrupted_creation_is_retried() {
 }
 
 #[test]
+fn manifest_is_replaced_instead_of_growing_with_every_flush() {
+    let dir = tempfile::tempdir().unwrap();
+    let current_manifest = || std::fs::read_to_string(dir.path().join("CURRENT")).unwrap();
+    let mut harness = Harness::open(dir.path());
+    let first = current_manifest();
+
+    // The manifest records the first and the last key of each file, so these flushes append at least 2 MiB.
+    let key = "k".repeat(64 << 10);
+    for round in 0..16 {
+        harness.apply(&set(&key, &round.to_string()));
+        harness.store.flush().unwrap();
+    }
+
+    assert_ne!(current_manifest(), first);
+}
+
+#[test]
 fn compaction_resumes_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     for restart in 0..2 {
