@@ -107,7 +107,7 @@ impl Watcher {
         self.may_need_all_rows |= self.current.keys().any(|key| !keys.contains_key(key));
         match state.kv_changes(&[selector], ConsulIndex(self.polled_at)) {
             Some(changes) => {
-                prop_assert_eq!(&replayed(self.cached.clone(), &changes), &keys, "{:?}", selector)
+                prop_assert_eq!(&replayed(self.cached.clone(), &changes), &keys, "{:?}", selector);
             }
             None => prop_assert!(
                 self.may_need_all_rows,
