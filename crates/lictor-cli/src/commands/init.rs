@@ -342,7 +342,7 @@ fn print_next_steps(
     );
     if let Some(FirstDatacenter { primary, .. }) = &cluster.first {
         return ui.line(format_args!(
-            "\n2. Create the token with which {dc} replicates the ACLs of datacenter {primary}, and the one with which it serves DNS.\n   \
+            "\n2. Create the token with which {dc} replicates the ACLs of {primary}, and the one with which it serves DNS.\n   \
              Until then, {dc} denies all requests. Run these commands against {primary}, with its management token:\n\n   \
              lictor acl policy create -name=replication-{dc} -rules='acl = \"write\"'\n   \
              lictor acl token create -description=replication-{dc} -policy-name=replication-{dc} \

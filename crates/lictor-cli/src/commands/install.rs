@@ -117,7 +117,7 @@ async fn choose_data(bundle: &Bundle, is_keep_requested: bool) -> Result<Existin
     let old_dir = installed.as_ref().and_then(data_dir).unwrap_or(new_dir);
     if old_dir != new_dir && existing_data::has_entries(old_dir)? {
         return Err(format!(
-            "the installed configuration has its data in {}, but the bundle uses {}. Set data_dir in the bundle to go on using that \
+            "the installed configuration has its data in {}, but the bundle uses {}. Set data_dir in the bundle to keep that \
              data, or pass -data=replace to leave it unused.",
             old_dir.display(),
             new_dir.display()

@@ -14,7 +14,8 @@ use super::{create_replaced_dir, data_dir, failed_to};
 use crate::commands::init::{CONFIG_DIR, CONFIG_FILE, DATA_DIR};
 use crate::commands::unusable_certificates;
 
-/// A bundle of release 0.1.0 has this directory, with a systemd drop-in that sets the owner of the files. This command does that itself.
+/// A bundle of release 0.1.0 has this directory, with a systemd drop-in that sets the owner of the files. It is skipped, because
+/// [`Bundle::write_files`] sets the owner.
 const OBSOLETE_DROP_IN_DIR: &str = "lictor.service.d";
 /// Maximum size of one file of a bundle.
 const FILE_MAX_BYTES: u64 = 16 << 20;
