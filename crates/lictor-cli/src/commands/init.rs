@@ -356,7 +356,7 @@ fn print_next_steps(
         "\n2. Connect to the cluster once all servers are running. This management token has full access:\n\n   \
          export CONSUL_HTTP_ADDR=https://{first}:{HTTPS_PORT}\n   export CONSUL_CACERT={ca}\n   \
          export CONSUL_HTTP_TOKEN={}\n   lictor members\n   lictor doctor\n\n\
-         3. Create the token with which the agents serve DNS. Every host that reaches port 8600 can then look up all services:\n\n   \
+         3. Create the token with which the agents serve DNS. Any host can then look up services on port 8600:\n\n   \
          {create_dns_token}\n\n\
          The web UI is at https://{first}:{HTTPS_PORT}/ui/. Import {out}/ca.pem into the browser first.\n\
          The management token is also stored in {out}/server-*/lictor.hcl, as acl.tokens.initial_management.\n\

@@ -141,7 +141,8 @@ async fn choose_data(bundle: &Bundle, is_keep_requested: bool) -> Result<Existin
         format!(
             "{} may contain data that you need: {reason}.\nChoose what happens to it:\n  \
              -data=replace  moves it aside, and starts without it\n  \
-             -data=keep     starts with it. Unless it comes from the bundle's cluster, pass this on one server only.\n                 \
+             -data=keep     starts with it\n\
+             Unless the data comes from the bundle's cluster, keep it on one server only.\n\
              Servers that keep the data of different clusters never merge, and grant the same lock to different clients.",
             new_dir.display()
         )
