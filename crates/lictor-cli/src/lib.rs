@@ -60,7 +60,7 @@ Try it out:
 
 Run it in production:
   lictor init                       generate a secure cluster configuration
-  sudo lictor install BUNDLE        install one host's part of it, and start the service
+  lictor install BUNDLE             as root, install one host's part of it and start the service
   lictor members                    list the servers and client agents
   lictor snapshot save all.snap     save a snapshot of the cluster state
 
@@ -399,8 +399,8 @@ mod tests {
     #[test]
     fn every_command_that_reads_accepts_format_json() {
         // The last words of the commands that change something, run a server, or write files.
-        let others = "agent completion confirm create debug delete demo deregister event exec force-leave import init join \
-                      keygen leave lock login logout mirror purge put raft-kv-demo recover register reload \
+        let others = "agent completion confirm create debug delete demo deregister event exec force-leave import init \
+                      install join keygen leave lock login logout mirror purge put raft-kv-demo recover register reload \
                       remove-peer restore rollback save set set-agent-token set-config sync transfer-leader";
         let root = Cli::command();
         for name in commands() {

@@ -33,7 +33,8 @@ struct State {
     expires: BootTime,
     /// The loss to report if the lease reaches `expires`.
     cause: Loss,
-    /// Whether the session or lock is known to be lost. The report waits until `expires`, so that `cause` can still be refined.
+    /// Whether the session or lock is known to be lost. `expires` is then at most [`EXPLANATION_TIMEOUT`] away. The holder is
+    /// notified at that time, so that the cluster can first be asked for a more exact `cause`.
     has_ended: bool,
 }
 

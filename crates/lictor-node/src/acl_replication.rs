@@ -84,7 +84,8 @@ struct Progress {
     /// The highest barrier that the primary has echoed with a state that is now stored here. The requests up to it have
     /// succeeded.
     passed_barrier: u64,
-    /// The highest barrier that was sent before a failure that needs an operator. The requests up to it stop waiting.
+    /// A request stops waiting for replication if its number in [`AclReplication::barriers`] is at most this. It rises at each
+    /// failure that only an operator can fix, such as a missing replication token.
     failed_barrier: u64,
     /// The ID of the primary's cluster, if an operator has allowed it to overwrite the ACLs here. It is cleared once they are
     /// stored.

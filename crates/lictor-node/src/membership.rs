@@ -125,7 +125,8 @@ impl Members {
     }
 
     /// Removes a member from the cluster and its node from the catalog, forwarding to the leader if
-    /// necessary. The server does not rejoin by itself, also if it had left already.
+    /// necessary. The removed server can no longer rejoin by itself. That also applies to a server that had left
+    /// gracefully, and would otherwise rejoin at its next start.
     ///
     /// # Errors
     ///

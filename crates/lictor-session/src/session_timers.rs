@@ -104,7 +104,8 @@ impl SessionTimers {
         }
     }
 
-    /// Returns the time that each session had left at `measured_at`, for the next leader.
+    /// Returns the time that each session had left at `measured_at`, for the next leader. It omits the sessions that still have
+    /// their full lifetime.
     pub(crate) fn hand_over(&self, measured_at: MonoTime) -> impl Iterator<Item = SessionHandover> {
         self.by_id.iter().filter_map(move |(id, session)| {
             let remaining_ms = session.deadline.ms_since(measured_at);

@@ -343,7 +343,7 @@ impl WanDiscovery {
         self.next_proposal = Some(if is_applied { now } else { now + WAN_TICK });
     }
 
-    /// Ends the greeting of a [`WanEffect::Greet`].
+    /// Records the result of a [`WanEffect::Greet`]: the reply of the remote server at `address`, or the failure to reach it.
     pub fn finish_greeting(&mut self, address: &str, result: GreetingResult, context: &WanContext<'_>) {
         let (datacenter, refusal) = match result {
             GreetingResult::Reply(peer, reply, round_trip) => {

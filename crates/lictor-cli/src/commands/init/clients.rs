@@ -152,10 +152,10 @@ mod tests {
     fn client_bundles_have_the_clusters_credentials_but_no_privileged_token() {
         let dir = tempfile::tempdir().expect("failed to create temporary directory");
         for flags in [
-            "-dc=east -bind=10.0.0.1,::2 -client=10.0.0.8 -out=DIR/east -in-place",
-            "-client=10.0.0.9,10.0.0.10 -add-to=DIR/east -in-place",
+            "-dc=east -bind=10.0.0.1,::2 -client=127.0.0.8 -out=DIR/east -in-place",
+            "-client=127.0.0.9,127.0.0.10 -add-to=DIR/east -in-place",
             "-dc=west -bind=10.0.1.1 -out=DIR/west -federate-with=DIR/east -in-place",
-            "-client=10.0.1.9 -add-to=DIR/west -federate-with=DIR/east -in-place",
+            "-client=127.0.1.9 -add-to=DIR/west -federate-with=DIR/east -in-place",
         ] {
             assert_eq!(init(dir.path(), flags), None, "{flags}");
         }
