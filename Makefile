@@ -17,7 +17,9 @@
 #                    simulate the discovery of datacenters under faults, with FEDERATION_SEEDS=2000 seeds
 # make mutations     check that the simulator and the robustness test catch the bugs in tests/mutations, or only those in
 #                    MUTATIONS; needs Python, and root for the robustness test
-# make soak          run the next five targets
+# make soak          use ever new names for SOAK_MINUTES=120, and check that memory, disk use, descriptors and metric series
+#                    level off; needs root
+# make power-loss    cut the power of servers on ext4 and XFS, POWER_LOSS_ROUNDS=3 times at each kind of moment; needs root
 # make mixed-load    run mixed load for SOAK_SECONDS=600
 # make rolling-upgrades
 #                    restart the servers of a cluster under load, UPGRADES=3 times
@@ -98,7 +100,7 @@ TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_c
 .PHONY: run check test build install lint doc deps ui proto dist consul upgrade-baseline nightly upgrade sim mutations soak \
     mixed-load rolling-upgrades single-faults robustness large-state fuzz coverage openapi differential differential-fixed clients \
     differential-datacenters federation-sim deployments hcl x509 sockaddr bench performance-page macos-check systemd docker \
-    kubernetes
+    kubernetes power-loss
 .DEFAULT_GOAL := build
 
 deps:
@@ -195,7 +197,13 @@ nightly:
 # Runs a Rust test against SUITE_BIN, as a stage of scripts/run-test-stages.
 SUITE_TEST := LICTOR_BIN=$(SUITE_BIN) $(CARGO_TEST) --test
 
-soak: large-state mixed-load rolling-upgrades single-faults robustness
+soak: $(if $(LICTOR_BIN),,build)
+	@scripts/install-deps soak
+	tests/platforms/soak.py $(SUITE_BIN) --minutes $(or $(SOAK_MINUTES),120) --samples $(TARGET_DIR)/soak/samples.jsonl $(ARGS)
+
+power-loss: $(if $(LICTOR_BIN),,build)
+	@scripts/install-deps power-loss
+	tests/platforms/power_loss.py $(SUITE_BIN) --rounds $(or $(POWER_LOSS_ROUNDS),3) --logs $(TARGET_DIR)/power-loss $(ARGS)
 
 large-state: $(if $(LICTOR_BIN),,build)
 	LARGE_STATE_MIB=$(or $(LARGE_STATE_MIB),4096) LARGE_STATE_MEMORY_MIB=$(or $(LARGE_STATE_MEMORY_MIB),1024) \

@@ -3,7 +3,7 @@
 //! correct on every server, no session is lost, and no process exceeds the memory limit.
 //!
 //! `LARGE_STATE_MIB` sets the total size of the values, and `LARGE_STATE_MEMORY_MIB` the limit on the peak resident
-//! set of each process. `make soak` runs with 4096 and 1024. The test needs about ten times the size of the values on
+//! set of each process. `make large-state` runs with 4096 and 1024. The test needs about ten times the size of the values on
 //! the disk of the temporary directory.
 
 use std::collections::BTreeMap;

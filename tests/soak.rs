@@ -1,7 +1,7 @@
 //! Soak test with concurrent list readers, stalled readers, watchers and lock holders. No session may expire,
 //! renewals must stay fast, and memory usage must not keep growing.
 //!
-//! `SOAK_SECONDS` sets the duration (default 60; `make soak` runs for ten minutes).
+//! `SOAK_SECONDS` sets the duration (default 60; `make mixed-load` runs for ten minutes).
 
 use std::io::{Write as _, stderr};
 use std::sync::Mutex;

@@ -14,7 +14,7 @@
 //! ```
 //!
 //! An epoch takes two to three minutes. Its history is then checked and dropped, and the next epoch uses the same
-//! cluster. `ROBUSTNESS_SECONDS` sets the duration (default 60; `make soak` runs for an hour). `ROBUSTNESS_SEED`
+//! cluster. `ROBUSTNESS_SECONDS` sets the duration (default 60; `make robustness` runs for an hour). `ROBUSTNESS_SEED`
 //! repeats the random choices of a run, but not the timing. Times in reports are microseconds into the epoch.
 
 mod backups;
