@@ -96,8 +96,9 @@ def large_values(r):
     value = os.urandom(8000)
     r.api.put(f"kv/large/{r.key}?ttl=90s", value)
     expect("a large value", r.api.get(f"kv/large/{r.key}?raw").body, value)
-    # A value reaches the cache only if it is read after its flush to disk. The keys are random, so most of these are old.
-    r.api.get("kv/large/?recurse&limit=1&after=" + quote(f"large/{r.label}", safe=""))
+    # Only a read of one key fills the cache, and only after the value's flush to disk. Most other keys are old enough.
+    for other in r.api.get("kv/large/?keys&limit=1&after=" + quote(f"large/{r.key}", safe="")).json():
+        r.api.get(f"kv/{other}?raw", statuses=(200, 404))
 
 
 def history(r):
