@@ -16,8 +16,8 @@ from steps import Failure, expect, run
 
 DNS_PORT, DNS_TYPE_SRV = 8600, 33
 HISTORY_PREFIX = "history/"
-# Large services fill the caches and buffers that are bounded in bytes. The README has the arithmetic.
-SERVICE_META_BYTES = 30_000
+# Large nodes fill the caches and buffers that are bounded in bytes. The README lists them.
+NODE_META_BYTES = 30_000
 
 
 class Issuer:
@@ -144,16 +144,16 @@ def semaphores(r):
 
 
 def catalog(r):
-    meta = {f"{r.label}-{n}": base64.b64encode(os.urandom(375)).decode() for n in range(SERVICE_META_BYTES // 500)}
+    meta = {f"{r.label}-{n}": base64.b64encode(os.urandom(375)).decode() for n in range(NODE_META_BYTES // 500)}
     r.api.put("catalog/register", {
-        "Node": r.label, "Address": r.source, "NodeMeta": {r.label: r.name},
-        "Service": {"ID": r.name, "Service": r.label, "Tags": [r.label], "Port": 1, "Meta": meta},
+        "Node": r.label, "Address": r.source, "NodeMeta": meta,
+        "Service": {"ID": r.name, "Service": r.label, "Tags": [r.label], "Port": 1, "Meta": {r.label: r.name}},
         "Check": {"CheckID": r.name, "Name": r.name, "ServiceID": r.name, "Status": "passing", "Output": r.name}})
     # Removing the node ends this session.
     r.create_session(Node=r.label, ServiceChecks=[{"ID": r.name}])
     for path in (f"health/service/{r.label}?cached", f"catalog/service/{r.label}?cached&tag={r.label}"):
         r.proxy.get(path)
-    condition = quote(f'Node.Meta["{r.label}"] == "{r.name}" and Service.ID matches "^{r.label}"')
+    condition = quote(f'Service.Meta["{r.label}"] == "{r.name}" and Service.ID matches "^{r.label}"')
     expect("filtered instances", len(r.api.get(f"health/service/{r.label}?filter={condition}").json()), 1)
     query = r.api.request("POST", "query", {"Name": f"q{r.label}", "Service": {"Service": r.label}}).json()["ID"]
     r.api.get(f"query/{query}/execute?limit=1")
@@ -231,7 +231,7 @@ def unknown_names(r):
 
 
 def other_datacenter(r):
-    r.api.put(f"kv/remote/{r.key}?dc=dc2&ttl=5s", os.urandom(SERVICE_META_BYTES))
+    r.api.put(f"kv/remote/{r.key}?dc=dc2&ttl=5s", os.urandom(NODE_META_BYTES))
     r.api.get(f"catalog/service/{r.name}?dc=dc2")
     expect("DNS answers of the other datacenter", r.resolve(f"{r.label}.service.dc2.consul"), 0)
 
