@@ -27,9 +27,10 @@ ROUNDS_PER_SEC = 1.5
 LOAD_THREADS = 6
 SAMPLE_INTERVAL_SECS = 5
 ROUNDS_PER_VISITOR = 20
-# The README lists the retention periods and caps. A run at the default rate reaches all of them within the warm-up.
-WARM_UP_MINUTES = 15
-MINUTES_MIN, MINUTES_DEFAULT = 45, 120
+# The README lists the retention periods and caps. A run at the default rate reaches all of them in 15 minutes. The resident
+# memory of a server rises by a few MiB for 10 minutes more.
+WARM_UP_MINUTES = 30
+MINUTES_MIN, MINUTES_DEFAULT = 60, 120
 LIMITS = {
     "memory": Limit(noise=3 << 20, per_round=256),
     # The name of each round's fair lock stays for a day.
