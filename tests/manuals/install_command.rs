@@ -17,6 +17,7 @@ stop() {
     flock /run/lictor.running rm -f /run/lictor.pid
 }
 case $1 in
+    show) cat /run/lictor.state 2>/dev/null || echo loaded ;;
     stop) stop ;;
     restart)
         stop
@@ -137,6 +138,13 @@ fn data_is_replaced_only_on_request_and_is_never_deleted() -> Result<()> {
             "that systemd did not start",
         )?;
         by_hand.interrupt()?;
+        host.shell
+            .run("mount -n --bind /var/lib/lictor/raft /var/lib/lictor/raft")?;
+        expect_refusal(host, "-data=replace cluster/server-1", "The data is unchanged.")?;
+        host.shell
+            .run("umount -n /var/lib/lictor/raft && mount -n -t tmpfs empty /var/lib/lictor")?;
+        expect_refusal(host, "-data=keep cluster/server-1", "has no data to keep")?;
+        host.shell.run("umount -n /var/lib/lictor")?;
         host.shell.run("lictor install -data=replace cluster/server-1")?;
 
         host.shell.retry("lictor kv put new key", "Success")?;
@@ -174,11 +182,28 @@ fn single_server_that_keeps_its_data_becomes_the_new_cluster() -> Result<()> {
 
 #[test]
 #[ignore = "needs root or user namespaces"]
+fn client_agent_grants_locks_again_after_losing_its_data() -> Result<()> {
+    on_private_host(Page::default(), |host| {
+        set_up(host, "10.0.0.1")?;
+        start_elsewhere(host, "server-1")?;
+        let lock = "lictor lock -http-addr=http://127.0.0.1:8500 job echo ran";
+        host.shell.run("lictor install cluster/client-1")?;
+        host.shell.retry(lock, "ran")?;
+
+        host.shell.run("lictor install -data=replace cluster/client-1")?;
+
+        host.shell.retry(lock, "ran").map(drop)
+    })
+}
+
+#[test]
+#[ignore = "needs root or user namespaces"]
 fn unusable_bundles_change_nothing() -> Result<()> {
     on_private_host(Page::default(), |host| {
         set_up(host, "10.0.0.1,10.0.0.77")?;
         host.shell.run("lictor init -in-place -out=in-place")?;
         expect_refusal(host, "missing", "no such file or directory")?;
+        expect_refusal(host, "/etc/lictor", "that is the installed configuration")?;
         expect_refusal(host, "cluster", "such as server-1")?;
         expect_refusal(host, "cluster/server-2", "it is for the host 10.0.0.77")?;
         expect_refusal(host, "in-place/server-1", "without -in-place")?;
@@ -195,7 +220,19 @@ fn unusable_bundles_change_nothing() -> Result<()> {
                 "mkdir /var/lib/other; sed -i s,lib/lictor,lib/other, bad/lictor.hcl",
                 "has its data in /var/lib/lictor",
             ),
-            ("echo 'bootstrap = true' >/etc/lictor/own.hcl", "bootstrap"),
+            (
+                "cp /etc/lictor/lictor.hcl /etc/lictor/server.hcl",
+                "overrides its setting bootstrap_expect",
+            ),
+            (
+                "rm /etc/lictor/server.hcl; cp bad/* /etc/lictor",
+                "no agent has used it with a cluster key",
+            ),
+            (
+                "sed -i /initial_management/d /etc/lictor/lictor.hcl",
+                "would restore acl.tokens.initial_management",
+            ),
+            ("echo masked >/run/lictor.state", "systemctl unmask"),
         ] {
             host.shell
                 .run(&format!("rm -rf bad; cp -r cluster/server-1 bad; {damage}"))?;

@@ -75,7 +75,7 @@ pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> CommandResult {
     if let Some(dir) = &args.add_to {
         return clients::add_to(dir, args, ui);
     }
-    check_distinct(args.bind.iter().chain(&args.client).copied())?;
+    check_addresses(args.bind.iter().chain(&args.client).copied())?;
     let out = std::path::absolute(&args.out)?;
     let cluster = ClusterPlan::new(args)?;
     let plan = |(number, &address)| BundlePlan {
@@ -101,14 +101,26 @@ pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> CommandResult {
     Ok(print_next_steps(&cluster, &plans, ui)?)
 }
 
-fn check_distinct(mut addresses: impl Iterator<Item = IpAddr>) -> CommandResult {
-    let mut seen = BTreeSet::new();
-    match addresses.find(|address| !seen.insert(*address)) {
-        None => Ok(()),
-        Some(address) => Err(CommandError::error(format_args!(
-            "{address} is the address of two agents. Each needs its own"
-        ))),
+/// Checks that agents at these addresses can reach each other.
+fn check_addresses(addresses: impl Iterator<Item = IpAddr>) -> CommandResult {
+    let mut seen = BTreeSet::<IpAddr>::new();
+    for address in addresses {
+        let problem = if address.is_unspecified() {
+            "is not the address of a host. Pass the one at which the other agents reach it"
+        } else if seen.contains(&address) {
+            "is the address of two agents. Each needs its own"
+        } else if seen
+            .iter()
+            .any(|other| other.is_loopback() != address.is_loopback())
+        {
+            "cannot reach all other agents, because only some have loopback addresses. Pass the servers' addresses in -bind"
+        } else {
+            seen.insert(address);
+            continue;
+        };
+        return Err(CommandError::error(format_args!("{address} {problem}")));
     }
+    Ok(())
 }
 
 fn load(configuration: String) -> Result<RuntimeConfig, CommandError> {
@@ -409,7 +421,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("failed to create temporary directory");
         let out = dir.path().join("cluster");
         let line = format!(
-            "lictor init -dc=east -bind=10.0.0.1,10.0.0.2,::1 -dnsname=kv.example -out={}",
+            "lictor init -dc=east -bind=10.0.0.1,10.0.0.2,::2 -dnsname=kv.example -out={}",
             out.display()
         );
 

@@ -39,10 +39,17 @@ pub(crate) async fn run(args: &InstallArgs, ui: &mut Ui<'_>) -> CommandResult {
     };
     let (_lock, group) = check_host().map_err(refused)?;
     let bundle = Bundle::load(&args.bundle, ui.definitions).map_err(refused)?;
-    let data = match args.data {
-        Some(ExistingData::Replace) => ExistingData::Replace,
-        requested => choose_data(&bundle, requested.is_some()).await.map_err(refused)?,
+    let sources = ConfigSources {
+        paths: vec![CONFIG_DIR.into()],
+        ..ConfigSources::default()
     };
+    let installed = sources.load().ok();
+    bundle
+        .check_revives_no_token(installed.as_ref())
+        .map_err(refused)?;
+    let data = choose_data(&bundle, installed.as_ref(), args.data)
+        .await
+        .map_err(refused)?;
 
     if data == ExistingData::Replace {
         systemctl("stop").map_err(|reason| CommandError(format!("Error stopping Lictor: {reason}")))?;
@@ -59,7 +66,7 @@ pub(crate) async fn run(args: &InstallArgs, ui: &mut Ui<'_>) -> CommandResult {
     }
     let saved = bundle.write_files(group).map_err(|reason| {
         CommandError(format!(
-            "Error writing the configuration: {reason}\nCorrect this, and run the command again."
+            "Error writing the configuration: {reason}\nLictor may be stopped. Correct this, and run the command again."
         ))
     })?;
     if let Some(dir) = saved {
@@ -77,13 +84,17 @@ pub(crate) async fn run(args: &InstallArgs, ui: &mut Ui<'_>) -> CommandResult {
     })?;
     let config = &bundle.config;
     let role = if config.server { "server" } else { "client agent" };
+    let (node, datacenter, address) = (&config.node_name, &config.datacenter, config.advertise_addr);
     ui.line(format_args!(
-        "Started {role} {} of datacenter {} at {}\nDelete {} from this host, because it contains secrets.",
-        config.node_name,
-        config.datacenter,
-        config.advertise_addr,
-        args.bundle.display()
+        "Started {role} {node} of datacenter {datacenter} at {address}"
     ))?;
+    // On the host where `init` ran, the bundle is the original, which the operator needs to rebuild the cluster.
+    if !args.bundle.join("../ca.pem").exists() {
+        ui.line(format_args!(
+            "Delete {} from this host, because it contains secrets.",
+            args.bundle.display()
+        ))?;
+    }
     Ok(())
 }
 
@@ -94,7 +105,13 @@ fn check_host() -> Result<(File, u32), String> {
     }
     let not_installed =
         |reason: String| format!("{reason}\nThis command needs systemd and Lictor's package.");
-    systemctl("cat").map_err(not_installed)?;
+    let state =
+        output_of("systemctl", &["show", "--value", "--property=LoadState", UNIT]).map_err(not_installed)?;
+    match &*state {
+        "loaded" => {}
+        "masked" => return Err(format!("{UNIT} is masked. Run `systemctl unmask lictor` first.")),
+        _ => return Err(not_installed(format!("{UNIT} has the state {state:?}"))),
+    }
     let group = output_of("id", &["-g", SERVICE_USER]).map_err(not_installed)?;
     let group = group
         .parse()
@@ -106,15 +123,17 @@ fn check_host() -> Result<(File, u32), String> {
     Ok((dir, group))
 }
 
-/// Decides what happens to the host's data unless `-data=replace` is set. Fails if data would be lost without that flag.
-async fn choose_data(bundle: &Bundle, is_keep_requested: bool) -> Result<ExistingData, String> {
-    let sources = ConfigSources {
-        paths: vec![CONFIG_DIR.into()],
-        ..ConfigSources::default()
-    };
-    let installed = sources.load().ok();
+/// Decides what happens to the host's data. Fails if it would stop using data without `-data=replace`.
+async fn choose_data(
+    bundle: &Bundle,
+    installed: Option<&RuntimeConfig>,
+    requested: Option<ExistingData>,
+) -> Result<ExistingData, String> {
+    if requested == Some(ExistingData::Replace) {
+        return Ok(ExistingData::Replace);
+    }
     let new_dir = bundle.data_dir.as_path();
-    let old_dir = installed.as_ref().and_then(data_dir).unwrap_or(new_dir);
+    let old_dir = installed.and_then(data_dir).unwrap_or(new_dir);
     if old_dir != new_dir && existing_data::has_entries(old_dir)? {
         return Err(format!(
             "the installed configuration has its data in {}, but the bundle uses {}. Set data_dir in the bundle to keep that \
@@ -123,17 +142,25 @@ async fn choose_data(bundle: &Bundle, is_keep_requested: bool) -> Result<Existin
             new_dir.display()
         ));
     }
-    if !existing_data::has_entries(new_dir)? {
-        return Ok(ExistingData::Replace);
+    match (existing_data::has_entries(new_dir)?, requested) {
+        (true, None) => {}
+        (true, Some(_)) => return Ok(ExistingData::Keep),
+        (false, None) => return Ok(ExistingData::Replace),
+        (false, Some(_)) => {
+            let dir = new_dir.display();
+            return Err(format!(
+                "{dir} has no data to keep. Check that its disk is mounted, or omit -data."
+            ));
+        }
     }
-    if is_keep_requested
-        || installed
-            .as_ref()
-            .is_some_and(|installed| bundle.is_same_member(installed))
-    {
-        return Ok(ExistingData::Keep);
-    }
-    let unused = match &installed {
+    let unused = match installed {
+        Some(installed) if bundle.is_same_member(installed) => {
+            // An operator may have copied the bundle to /etc/lictor by hand, while the data is still the single server's.
+            if existing_data::was_secured(new_dir) {
+                return Ok(ExistingData::Keep);
+            }
+            Err("no agent has used it with a cluster key or certificates".to_owned())
+        }
         Some(installed) => existing_data::check_unused(installed, new_dir).await,
         None => Err(format!("{CONFIG_DIR} has no valid configuration for it")),
     };

@@ -5,10 +5,11 @@ use std::path::Path;
 
 use lictor_config::RuntimeConfig;
 use lictor_peer::certs::{CertKeyPair, CertUsage};
+use uuid::Uuid;
 
 use super::first_datacenter::{read_bundles, read_ca, read_servers};
 use super::{
-    BundlePlan, DEFAULT_DOMAIN, PlannedFile, check_distinct, print_installation, quoted, write_files,
+    BundlePlan, DEFAULT_DOMAIN, PlannedFile, check_addresses, print_installation, quoted, write_files,
 };
 use crate::args::init::InitArgs;
 use crate::commands::{CommandError, CommandResult, Ui};
@@ -30,7 +31,7 @@ pub(super) fn add_to(dir: &Path, args: &InitArgs, ui: &mut Ui<'_>) -> CommandRes
     }
     let clients = read_bundles(dir, "client").map_err(failed)?;
     let known = servers.iter().chain(clients.iter().map(|(_, config)| config));
-    check_distinct(
+    check_addresses(
         known
             .map(|config| config.bind_addr)
             .chain(args.client.iter().copied()),
@@ -88,6 +89,9 @@ data_dir   = {data}
 bind_addr  = {address}
 retry_join = [{servers}]
 {domain}
+# With a fixed ID, the cluster accepts this agent under its name again after its host has been reinstalled.
+node_id = "{node_id}"
+
 # A restart, as during an upgrade, keeps this node and its sessions. Run `lictor leave` to remove the node.
 leave_on_terminate = false
 
@@ -115,6 +119,7 @@ tls {{
 {cluster_key}"#,
         dc = quoted(dc),
         name = quoted(&plan.name),
+        node_id = Uuid::new_v4(),
         data = plan.quoted_data_dir(),
         address = quoted(&plan.address.to_string()),
         servers = servers.iter().map(join_address).collect::<Vec<_>>().join(", "),
@@ -152,17 +157,17 @@ mod tests {
     fn client_bundles_have_the_clusters_credentials_but_no_privileged_token() {
         let dir = tempfile::tempdir().expect("failed to create temporary directory");
         for flags in [
-            "-dc=east -bind=10.0.0.1,::2 -client=127.0.0.8 -out=DIR/east -in-place",
+            "-dc=east -bind=127.0.0.2,::1 -client=127.0.0.8 -out=DIR/east -in-place",
             "-client=127.0.0.9,127.0.0.10 -add-to=DIR/east -in-place",
-            "-dc=west -bind=10.0.1.1 -out=DIR/west -federate-with=DIR/east -in-place",
+            "-dc=west -bind=127.0.1.1 -out=DIR/west -federate-with=DIR/east -in-place",
             "-client=127.0.1.9 -add-to=DIR/west -federate-with=DIR/east -in-place",
         ] {
             assert_eq!(init(dir.path(), flags), None, "{flags}");
         }
 
         for (name, count, join) in [
-            ("east", 3, &["10.0.0.1:8301", "[::2]:8301"][..]),
-            ("west", 1, &["10.0.1.1:8301"]),
+            ("east", 3, &["127.0.0.2:8301", "[::1]:8301"][..]),
+            ("west", 1, &["127.0.1.1:8301"]),
         ] {
             let out = dir.path().join(name);
             let server = read_servers(&out).expect("the servers should load").remove(0);
@@ -222,6 +227,11 @@ mod tests {
             (
                 "-bind=10.0.0.1,10.0.0.1 -out=DIR/new",
                 "10.0.0.1 is the address of two agents",
+            ),
+            ("-bind=0.0.0.0 -out=DIR/new", "not the address of a host"),
+            (
+                "-client=10.0.0.9 -out=DIR/new",
+                "only some have loopback addresses",
             ),
         ] {
             let error = init(dir.path(), flags).unwrap_or_default();

@@ -36,14 +36,12 @@ impl Bundle {
         let files = list(dir)?;
         let mut all = list_dir(Path::new(CONFIG_DIR))?;
         all.extend(files.clone());
-        let is_config =
-            |path: &PathBuf| path.is_file() && path.extension().is_some_and(|it| it == "hcl" || it == "json");
-        let sources = ConfigSources {
-            paths: all.into_values().filter(is_config).collect(),
-            validators,
-            ..ConfigSources::default()
-        };
-        let mut config = sources.load().map_err(|error| error.to_string())?;
+        let mut config = load_config(&all, validators)?;
+        if let Some(setting) = overridden_setting(&load_config(&files, validators)?, &config) {
+            return Err(format!(
+                "another file in {CONFIG_DIR} overrides its setting {setting}. Remove that setting or that file."
+            ));
+        }
         let data_dir = data_dir(&config)
             .ok_or("the configuration has no data_dir.")?
             .to_owned();
@@ -94,6 +92,24 @@ impl Bundle {
         member(installed).is_some_and(|installed| Some(installed) == member(&self.config))
     }
 
+    /// Fails if the bundle has a management token that the operator has removed from the `installed` configuration of the same
+    /// member, in order to revoke it. The server would create that token again when it next became the leader.
+    pub(super) fn check_revives_no_token(&self, installed: Option<&RuntimeConfig>) -> Result<(), String> {
+        let has_token = |config: &RuntimeConfig| {
+            config
+                .acl
+                .as_ref()
+                .is_some_and(|acl| !acl.initial_management.is_empty())
+        };
+        if has_token(&self.config) && installed.is_some_and(|it| self.is_same_member(it) && !has_token(it)) {
+            return Err(format!(
+                "it would restore acl.tokens.initial_management, which was removed on this host. Remove it from the bundle \
+                 too. To rebuild a lost cluster with that token, delete {CONFIG_DIR}/{CONFIG_FILE} instead."
+            ));
+        }
+        Ok(())
+    }
+
     /// Writes the files to `/etc/lictor`, where only root and `group` can read them. Returns the directory that keeps the files
     /// that had other contents, if there were any.
     pub(super) fn write_files(&self, group: u32) -> Result<Option<PathBuf>, String> {
@@ -121,6 +137,43 @@ impl Bundle {
     }
 }
 
+/// Loads the configuration files among `files`, in the order of their names, as `-config-dir` does.
+fn load_config(
+    files: &BTreeMap<OsString, PathBuf>,
+    validators: Option<DefinitionValidators>,
+) -> Result<RuntimeConfig, String> {
+    let is_config =
+        |path: &&PathBuf| path.is_file() && path.extension().is_some_and(|it| it == "hcl" || it == "json");
+    let sources = ConfigSources {
+        paths: files.values().filter(is_config).cloned().collect(),
+        validators,
+        ..ConfigSources::default()
+    };
+    sources.load().map_err(|error| error.to_string())
+}
+
+/// Returns a setting that decides which cluster the agent belongs to or how it is secured, if it differs between the two.
+///
+/// For example, an operator has renamed the package's lictor.hcl to server.hcl. That file is read later than the bundle's, so the
+/// server would bootstrap a cluster of its own.
+fn overridden_setting(own: &RuntimeConfig, merged: &RuntimeConfig) -> Option<&'static str> {
+    let default_policy = |config: &RuntimeConfig| config.acl.as_ref().map(|acl| acl.default_allow);
+    let bootstrap = |config: &RuntimeConfig| (config.bootstrap, config.bootstrap_expect);
+    let differences = [
+        ("server", own.server != merged.server),
+        ("bootstrap_expect", bootstrap(own) != bootstrap(merged)),
+        ("datacenter", own.datacenter != merged.datacenter),
+        ("node_name", own.node_name != merged.node_name),
+        ("bind_addr", own.bind_addr != merged.bind_addr),
+        ("acl", default_policy(own) != default_policy(merged)),
+        ("encrypt", own.encrypt != merged.encrypt),
+        ("ca_file", own.peer_tls.ca_file != merged.peer_tls.ca_file),
+    ];
+    differences
+        .into_iter()
+        .find_map(|(name, differs)| differs.then_some(name))
+}
+
 /// Returns the files of the bundle in `dir`.
 fn list(dir: &Path) -> Result<BTreeMap<OsString, PathBuf>, String> {
     let mut files = list_dir(dir)?;
@@ -128,6 +181,9 @@ fn list(dir: &Path) -> Result<BTreeMap<OsString, PathBuf>, String> {
         return Err(format!(
             "it has no {CONFIG_FILE}. Pass the directory that `lictor init` generated for this host, such as server-1."
         ));
+    }
+    if fs::canonicalize(dir).ok() == fs::canonicalize(CONFIG_DIR).ok() {
+        return Err("that is the installed configuration. Pass the bundle from `lictor init`.".to_owned());
     }
     files.retain(|name, _| name != OBSOLETE_DROP_IN_DIR);
     for path in files.values() {

@@ -2,13 +2,14 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::io::{self, ErrorKind, Read as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lictor_client::{ApiRequest, Client, Endpoint, EndpointOptions};
 use lictor_config::{ListenAddr, RuntimeConfig, connectable_addr};
+use rustix::fs::OFlags;
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -18,6 +19,10 @@ use super::{REPLACED_PREFIX, create_replaced_dir, failed_to};
 const FORMAT_FILE: &str = "FORMAT";
 /// The file that an agent locks while it uses the directory.
 const LOCK_FILE: &str = "LOCK";
+/// The file that an agent writes once it has started with a cluster key or certificates.
+const PEER_AUTH_FILE: &str = "PEER_AUTH";
+/// The node ID is within this many bytes of the start of [`FORMAT_FILE`].
+const FORMAT_MAX_BYTES: u64 = 4096;
 /// The rows that a single server writes by itself, one of each kind, as `snapshot inspect` names them.
 const OWN_ROWS: [&str; 3] = ["Node", "Service", "Check"];
 /// The snapshot of an unused server has about 1 KiB. A larger one is not downloaded completely.
@@ -28,6 +33,11 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Returns whether `dir` has anything that [`move_aside`] would move.
 pub(super) fn has_entries(dir: &Path) -> Result<bool, String> {
     Ok(!entries(dir)?.is_empty())
+}
+
+/// Returns whether an agent has used `dir` with a cluster key or certificates, which the package's single server has not.
+pub(super) fn was_secured(dir: &Path) -> bool {
+    dir.join(PEER_AUTH_FILE).exists()
 }
 
 /// Succeeds if `dir` belongs to a running single server to which no client has written. The error says why that is not certain.
@@ -64,7 +74,7 @@ async fn is_unused(client: &Client, dir: &Path) -> Result<bool, Box<dyn std::err
         "node_id={}",
         agent["Config"]["NodeID"].as_str().unwrap_or_default()
     );
-    let format = fs::read_to_string(dir.join(FORMAT_FILE)).unwrap_or_default();
+    let format = io::read_to_string(open(&dir.join(FORMAT_FILE))?.take(FORMAT_MAX_BYTES))?;
     // While the service is stopped, an empty `agent -dev` can respond at its address.
     if !format.lines().any(|line| line == id_line) {
         return Err(format!("another agent is listening on {}", client.address_text()).into());
@@ -89,7 +99,7 @@ pub(super) fn move_aside(dir: &Path) -> Result<Option<PathBuf>, String> {
     if names.is_empty() {
         return Ok(None);
     }
-    let lock = File::open(dir.join(LOCK_FILE)).ok();
+    let lock = open(&dir.join(LOCK_FILE)).ok();
     if lock.as_ref().is_some_and(|lock| lock.try_lock().is_err()) {
         return Err(format!(
             "an agent that systemd did not start is using {}",
@@ -102,14 +112,37 @@ pub(super) fn move_aside(dir: &Path) -> Result<Option<PathBuf>, String> {
         .map_err(failed_to("change the owner of", &replaced))?;
     // If this command is interrupted, an agent must not start with half of its data.
     names.sort_by_key(|name| name != FORMAT_FILE);
-    for name in names {
-        let (from, to) = (dir.join(&name), replaced.join(&name));
-        let moved = fs::rename(&from, &to).and_then(|()| lictor_fs::sync_parent(&to));
-        moved
-            .and_then(|()| lictor_fs::sync_parent(&from))
-            .map_err(failed_to("move", &from))?;
+    for (count, name) in names.iter().enumerate() {
+        if let Err(error) = move_entry(name, dir, &replaced) {
+            // The entry may be a mount point, such as a separate disk for the Raft log.
+            let undone = names[..count]
+                .iter()
+                .rev()
+                .try_for_each(|name| move_entry(name, &replaced, dir));
+            let state = match undone.and_then(|()| fs::remove_dir(&replaced)) {
+                Ok(()) => "The data is unchanged.".to_owned(),
+                Err(_) => format!("A part of the data is in {}.", replaced.display()),
+            };
+            return Err(format!("{}. {state}", failed_to("move", &dir.join(name))(error)));
+        }
     }
     Ok(Some(replaced))
+}
+
+fn move_entry(name: &OsString, from_dir: &Path, to_dir: &Path) -> io::Result<()> {
+    let (from, to) = (from_dir.join(name), to_dir.join(name));
+    fs::rename(&from, &to)?;
+    lictor_fs::sync_parent(&to)?;
+    lictor_fs::sync_parent(&from)
+}
+
+/// Opens a file for reading. The service's user owns the directory, so it could have put a pipe or a symbolic link there.
+fn open(path: &Path) -> io::Result<File> {
+    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
+    File::options()
+        .read(true)
+        .custom_flags(flags.bits().cast_signed())
+        .open(path)
 }
 
 /// Returns the names in `dir`, except those of the file system and of earlier installations.
