@@ -17,6 +17,11 @@ concurrency:
 jobs:
   nightly:
     runs-on: ubuntu-latest
+    strategy:
+      fail-fast: false
+      matrix:
+        # Together, the two parts would exceed the time limit of a job.
+        part: ${{ fromJSON(inputs.suites && '["chosen"]' || '["platforms", "others"]') }}
     # A hosted job is cancelled after 360 minutes.
     timeout-minutes: 355
     container:
@@ -56,11 +61,14 @@ jobs:
         # On SIGTERM the table is still printed, and there is time left to upload the logs.
         run: timeout 310m make nightly LICTOR_BIN=target/x86_64-unknown-linux-gnu/release/lictor
         env:
-          SUITES: ${{ inputs.suites }}
+          SUITES: ${{ inputs.suites || matrix.part }}
       - uses: actions/upload-artifact@v4
         if: always()
         with:
-          name: logs
+          name: logs-${{ matrix.part }}
           path: |
             target/nightly/*.log
             target/fuzz/artifacts
+            target/platforms/kubernetes-logs
+            target/power-loss
+            target/soak
