@@ -56,7 +56,7 @@ fn rebuilt_primary_replaces_no_replica_until_an_operator_confirms() -> Result<()
         let cluster = await_unconfirmed(federation.server(2, 0), "global tokens: 2, policies: 1, roles: 0")?;
         federation.server_mut(2, leader).crash_and_restart()?;
         let secondary = federation.server(2, leader);
-        ensure!(await_unconfirmed(secondary, "copied from another cluster")? == cluster);
+        ensure!(await_unconfirmed(secondary, "replicated from another cluster")? == cluster);
         expect(&confirm(secondary, &token.secret, &cluster)?, 403, "acl:write")?;
         expect(
             &confirm(secondary, MANAGEMENT, MANAGEMENT)?,
