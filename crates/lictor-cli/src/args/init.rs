@@ -49,13 +49,13 @@ pub(crate) struct InstallArgs {
     /// The directory that `lictor init` generated for this host, such as server-1.
     #[arg(value_name = "BUNDLE")]
     pub(crate) bundle: PathBuf,
-    /// What happens to the data on this host. By default, the data of the bundle's own node is kept, and that of an unused
+    /// Keep or replace this host's data. By default, the data of the bundle's own node is kept, and that of an unused
     /// single server is moved aside. With any other data, the command fails and changes nothing.
     #[arg(long, value_enum)]
     pub(crate) data: Option<ExistingData>,
 }
 
-/// What `install` does with the contents of the data directory.
+/// The action that `install` applies to the contents of the data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum ExistingData {
     /// Start with the existing data.

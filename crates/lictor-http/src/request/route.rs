@@ -152,7 +152,7 @@ pub(crate) enum Rate {
     ExceptLocks(fn(Verb, Query<'_>) -> bool),
 }
 
-/// What a client agent does when it has forwarded a write and the response is lost.
+/// A client agent's action when it has forwarded a write and the response is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Repeat {
     /// The agent reports an unknown outcome.
