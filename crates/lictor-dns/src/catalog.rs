@@ -585,8 +585,12 @@ fn from_reply(reply: DnsLookupReply) -> Result<Found, LookupError> {
         weight: u16::try_from(instance.weight).unwrap_or(u16::MAX),
         checks: None,
     });
+    // `collect` reuses the allocation of the reply's much larger elements. A last answer would keep it, and the cache would
+    // not count it.
+    let mut instances: Vec<_> = instances.collect();
+    instances.shrink_to_fit();
     Ok(Found {
-        instances: instances.collect(),
+        instances,
         datacenter: Some(reply.datacenter).filter(|name| !name.is_empty()),
         failover: None,
         has_descendants: reply.has_descendants,
@@ -604,6 +608,17 @@ mod tests {
     use lictor_proto::v1::{PreparedQueryRow, PreparedQuerySet};
 
     use super::*;
+
+    #[test]
+    fn result_does_not_keep_the_allocation_of_the_reply() {
+        let reply = DnsLookupReply {
+            succeeded: true,
+            instances: vec![DnsInstance::default(); 2],
+            ..DnsLookupReply::default()
+        };
+
+        assert_eq!(from_reply(reply).unwrap().instances.capacity(), 2);
+    }
 
     #[test]
     fn client_agent_can_tell_an_unavailable_server_from_a_rejection() {
