@@ -68,6 +68,37 @@ fn shutdown_serves_one_more_request_on_an_open_connection() -> Result<()> {
     Ok(())
 }
 
+/// A request is in progress when the server begins to shut down. Without the header, its client would send another request on a
+/// connection that is about to be closed.
+#[test]
+fn shutdown_is_announced_in_the_response_to_a_request_in_progress() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul closes idle connections at once");
+    }
+    let mut server = Server::start_with(ServerOptions {
+        hcl: "performance { leave_drain_time = \"20m\" }".to_owned(),
+        ..ServerOptions::default()
+    })?;
+    let mut stream = server.client().connect()?;
+    stream.write_all(
+        b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n",
+    )?;
+    stream.peek(&mut [0])?;
+
+    server.signal(Signal::TERM)?;
+    wait_until("the listener to close", Duration::from_secs(60), || {
+        Ok(server.client().connect().is_err().then_some(()))
+    })?;
+    stream.write_all(b"v")?;
+    let mut responses = String::new();
+    stream.read_to_string(&mut responses)?;
+
+    assert!(responses.contains("HTTP/1.1 200 OK"), "{responses}");
+    assert!(responses.contains("Connection: close"), "{responses}");
+    assert!(server.await_exit()?.success());
+    Ok(())
+}
+
 /// The server releases a blocking query's resources when its client disconnects.
 #[test]
 fn abandoned_blocking_queries_release_their_connections() -> Result<()> {

@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use hyper::body::{Body as _, Incoming};
@@ -53,7 +52,7 @@ pub(crate) async fn serve_h1<S: Service, Io>(
 ) where
     Io: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let progress = Arc::new(RequestProgress::default());
+    let progress = Arc::new(RequestProgress::new(Arc::clone(&server.is_closing)));
     let io = with_timeouts(stream, HeadTracker::http1(Arc::clone(&progress)), &server);
     let header_max_bytes = server.limits.header_max_bytes;
     let caller = permit
@@ -289,7 +288,6 @@ impl<S: Service> hyper::service::Service<Request<Incoming>> for H1Service<S> {
             caller: self.caller.clone(),
             progress: Arc::clone(&self.progress),
             waker: None,
-            is_last: self.server.is_closing.load(Ordering::Relaxed),
         }
     }
 }
@@ -301,8 +299,6 @@ struct H1ResponseFuture<S: Service> {
     /// The waker with which the handler was last polled, kept for reuse. It batches wake-ups from other
     /// threads.
     waker: Option<Arc<BatchedWaker>>,
-    /// Whether the response closes the connection, because the server is shutting down.
-    is_last: bool,
 }
 
 impl<S: Service> Future for H1ResponseFuture<S> {
@@ -318,7 +314,7 @@ impl<S: Service> Future for H1ResponseFuture<S> {
         });
         if let Poll::Ready(response) = &mut response {
             refusals::finish(response, &this.caller);
-            if this.is_last {
+            if this.progress.is_closing() {
                 response
                     .headers_mut()
                     .insert(CONNECTION, HeaderValue::from_static("close"));

@@ -58,8 +58,8 @@ pub(crate) struct Shared<S> {
     pub(crate) service: Arc<S>,
     pub(crate) limits: Limits,
     pub(crate) metrics: Arc<ConnectionMetrics>,
-    /// Whether the stage is past [`ShutdownStage::Serve`]. Every request reads this, which is cheaper than the channel.
-    pub(crate) is_closing: AtomicBool,
+    /// Whether the stage is past [`ShutdownStage::Serve`]. Every response reads this, which is cheaper than the channel.
+    pub(crate) is_closing: Arc<AtomicBool>,
     budget: ConnectionBudget,
 }
 
@@ -95,7 +95,7 @@ impl<S: Service> Transport<S> {
                 service,
                 limits,
                 metrics,
-                is_closing: AtomicBool::new(false),
+                is_closing: Arc::default(),
                 budget,
             }),
             conn_limiter: Arc::new(ConnLimiter::new(limits.connections_per_client)),

@@ -36,11 +36,25 @@ pub struct RequestProgress {
     body_len: AtomicU64,
     /// Whether the latest request may block, or has an open-ended response.
     may_block: AtomicBool,
+    /// Whether the server is shutting down. All connections share this flag.
+    is_closing: Arc<AtomicBool>,
 }
 
 impl RequestProgress {
     /// Sentinel length for a chunked body.
     const CHUNKED: u64 = u64::MAX;
+
+    pub(crate) fn new(is_closing: Arc<AtomicBool>) -> Self {
+        Self {
+            is_closing,
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether the next response must close the connection, because the server is shutting down.
+    pub(crate) fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Relaxed)
+    }
 
     /// Records the start of a request. While `may_block` is set, a half-close by the client is treated as a
     /// disconnect.
