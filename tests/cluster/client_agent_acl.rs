@@ -8,6 +8,9 @@ use anyhow::{Result, bail, ensure};
 use lictor_tests::{Cluster, Response, Server, skip, wait_until};
 use serde_json::{Value, json};
 
+use crate::direct_path::SLOW_DISK_SHIM;
+use crate::fault_injection_shim::with_shim;
+use crate::moved_requests::{agent_at_follower, with_acls};
 use crate::{FAST_PROMOTION_HCL, TIMEOUT};
 
 pub(crate) const MANAGEMENT_TOKEN: &str = "c0ffee00-1111-4222-8333-444444444444";
@@ -99,6 +102,27 @@ fn client_agent_enforces_token_permissions() -> Result<()> {
         wait_until("the client agent to reject the deleted token", TIMEOUT, || {
             Ok((register(&web, "web")? == 403).then_some(()))
         })
+    })
+}
+
+#[test]
+fn client_agent_accepts_a_token_that_its_server_has_not_applied_yet() -> Result<()> {
+    with_shim(SLOW_DISK_SHIM, with_acls()?, |shim, cluster| {
+        for number in cluster.all() {
+            let flag = ("SLOW_FLAG".to_owned(), number.to_string());
+            cluster.launch_with(number, |options| options.env = [shim.env(), vec![flag]].concat())?;
+        }
+        cluster.await_ready()?;
+        let (agent, follower, leader) = agent_at_follower(cluster)?;
+        shim.set(&follower.to_string(), true)?;
+
+        for round in 0..10 {
+            let rules = r#"agent "web-1" { policy = "read" }"#;
+            let (token, _) = create_token(cluster.server(leader), &format!("reader-{round}"), rules)?;
+            let response = request_with_token(&agent, &token, "GET", "/v1/agent/self", &Value::Null)?;
+            ensure!(response.status == 200, "round {round}: {}", response.text());
+        }
+        Ok(())
     })
 }
 

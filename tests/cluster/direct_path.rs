@@ -23,7 +23,7 @@ const FALLBACKS: &str = "lictor_client_direct_fallbacks_total";
 
 /// C source of an `LD_PRELOAD` library that delays every fsync by 80 ms while the flag that `SLOW_FLAG` names is set. That is
 /// too little for the server to count as lagging.
-const SLOW_DISK_SHIM: &str = r#"
+pub(crate) const SLOW_DISK_SHIM: &str = r#"
 static int delayed(const char *name, int fd) {
     if (is_on(getenv("SLOW_FLAG"))) usleep(80 * 1000);
     return ((int (*)(int))dlsym(RTLD_NEXT, name))(fd);

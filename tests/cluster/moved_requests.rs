@@ -15,7 +15,7 @@ use crate::{TIMEOUT, with_cluster};
 
 const SESSION: &str = r#"{"LockDelay":"0s","NodeChecks":[]}"#;
 
-fn with_acls() -> Result<Cluster> {
+pub(crate) fn with_acls() -> Result<Cluster> {
     let hcl = format!(
         r#"acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT_TOKEN}" }} }}"#
     );
@@ -23,7 +23,7 @@ fn with_acls() -> Result<Cluster> {
 }
 
 /// Starts a client agent. Returns it, the number of its server, which is a follower, and the number of the leader.
-fn agent_at_follower(cluster: &Cluster) -> Result<(Server, usize, usize)> {
+pub(crate) fn agent_at_follower(cluster: &Cluster) -> Result<(Server, usize, usize)> {
     let agent = cluster.start_client_agent("web-1")?;
     let (follower, leader) = wait_until("the agent to use a follower", TIMEOUT, || {
         let (server, leader) = (upstream(cluster, &agent)?, cluster.await_leader(&SERVERS)?);

@@ -185,8 +185,8 @@ def acls(r):
     identities = {"Roles": [{"ID": role}], "ServiceIdentities": [{"ServiceName": r.name}]}
     token = r.api.put("acl/token", {"Description": r.name * 4, **identities, **expiry}).json()
     r.api.get(f"kv/{r.key}", token=token["SecretID"], statuses=(404,))
-    # The client agent resolves a token itself only for its own endpoints. The server that it asks may not have the token yet.
-    r.proxy.get("agent/services", token=token["SecretID"], statuses=(200, 403))
+    # The client agent resolves a token itself only for its own endpoints.
+    r.proxy.get("agent/services", token=token["SecretID"])
     r.api.get(f"kv/{r.key}?dc=dc2", token=token["SecretID"], statuses=(403, 404))
     for client, path in ((r.api, f"kv/{r.key}"), (r.proxy, "agent/self")):
         client.get(path, token=str(uuid.uuid4()), statuses=(403,))

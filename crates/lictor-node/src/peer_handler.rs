@@ -165,7 +165,9 @@ impl PeerHandler {
                     subsystems.issuer.handle_request(&agent, request).await
                 })
             }
-            rpc_kind::RESOLVE_TOKEN => Box::pin(ready(subsystems.agents.handle_resolve_token(&body))),
+            rpc_kind::RESOLVE_TOKEN => {
+                Box::pin(async move { subsystems.agents.handle_resolve_token(&body).await })
+            }
             rpc_kind::DNS_LOOKUP => respond(body, |lookup| subsystems.agents.handle_dns_lookup(from, lookup)),
             rpc_kind::AGENT_ALIVE => respond(body, |alive| {
                 ready(leader_reply::encode(

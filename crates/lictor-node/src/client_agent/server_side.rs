@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -44,6 +45,9 @@ const LEFT_MAX: usize = 256;
 /// Maximum number of tunnels (streams that carry a client agent's HTTP API requests) waiting to be accepted
 /// by the HTTP server. Further ones wait for a place.
 const TUNNEL_BACKLOG: usize = 64;
+/// How long a follower waits to apply the leader's writes before it reports a token as unknown. A client agent that got no
+/// response in time would apply its down policy instead, so this is well below the agent's timeout.
+const TOKEN_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Checks that the ACL token with the given secret permits a client agent's command.
 pub type AgentAuthorizer = Box<dyn Fn(&str, &Command) -> Result<(), AgentDenied> + Send + Sync>;
@@ -240,7 +244,8 @@ impl AgentService {
 
     /// Handles [`rpc_kind::RESOLVE_TOKEN`]: returns the ACL token with this secret, and its policies, to a
     /// client agent.
-    pub(crate) fn handle_resolve_token(&self, secret: &[u8]) -> Bytes {
+    pub(crate) async fn handle_resolve_token(&self, secret: &[u8]) -> Bytes {
+        self.catch_up_if_unknown(secret).await;
         let view = self.replica.view();
         let (mut reply, policies) = self.resolve_token(&view, secret);
         let sizes = policies.iter().map(|policy| policy.encoded_len());
@@ -250,6 +255,17 @@ impl AgentService {
             (reply.token, reply.token_omitted) = (None, true);
         }
         reply.encode_to_vec().into()
+    }
+
+    /// Waits for the leader's writes if no token has this secret. A client may use a token as soon as the leader has created
+    /// it, which is before a follower has applied it. If the wait fails, the local state decides, as it does without a leader.
+    async fn catch_up_if_unknown(&self, secret: &[u8]) {
+        let secret = String::from_utf8_lossy(secret);
+        let is_unknown = self.replica.view().acl_token_by_secret(&secret).is_none();
+        if is_unknown && self.registry.authorizer.get().is_some() && self.reads.leader_contact().known_leader
+        {
+            let _ = tokio::time::timeout(TOKEN_CATCH_UP_TIMEOUT, self.reads.read(Consistency::Default)).await;
+        }
     }
 
     /// Handles [`rpc_kind::RESOLVE_LARGE_TOKEN`].
