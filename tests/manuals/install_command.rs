@@ -198,6 +198,38 @@ fn client_agent_grants_locks_again_after_losing_its_data() -> Result<()> {
 
 #[test]
 #[ignore = "needs root or user namespaces"]
+fn bundle_does_not_restore_a_token_that_may_have_been_revoked() -> Result<()> {
+    on_private_host(Page::default(), |host| {
+        set_up(host, "10.0.0.1")?;
+        host.shell.run("lictor install cluster/server-1")?;
+        host.shell.retry("lictor kv put color blue", "Success")?;
+
+        let purge = format!(
+            "rm /etc/lictor/*.*; cp {} /etc/lictor",
+            repository_path("packaging/lictor.hcl").display()
+        );
+        for change in [
+            "sed -i 's/initial_management = .*/initial_management = \"another-secret\"/' /etc/lictor/lictor.hcl",
+            "sed -i /initial_management/d /etc/lictor/lictor.hcl",
+            &purge,
+        ] {
+            host.shell.run(change)?;
+            expect_refusal(
+                host,
+                "-data=keep cluster/server-1",
+                "would restore acl.tokens.initial_management",
+            )?;
+        }
+
+        host.shell
+            .run("sed -i /initial_management/d cluster/server-1/lictor.hcl")?;
+        host.shell.run("lictor install -data=keep cluster/server-1")?;
+        host.shell.retry("lictor kv get color", "blue").map(drop)
+    })
+}
+
+#[test]
+#[ignore = "needs root or user namespaces"]
 fn unusable_bundles_change_nothing() -> Result<()> {
     on_private_host(Page::default(), |host| {
         set_up(host, "10.0.0.1,10.0.0.77")?;
@@ -207,6 +239,17 @@ fn unusable_bundles_change_nothing() -> Result<()> {
         expect_refusal(host, "cluster", "such as server-1")?;
         expect_refusal(host, "cluster/server-2", "it is for the host 10.0.0.77")?;
         expect_refusal(host, "in-place/server-1", "without -in-place")?;
+        expect_refusal(
+            host,
+            "-data=keep cluster/client-1",
+            "cannot serve the server's data",
+        )?;
+        host.shell.run("cp -r cluster/server-1 /var/lib/lictor")?;
+        expect_refusal(
+            host,
+            "/var/lib/lictor/server-1",
+            "it is inside the data directory",
+        )?;
 
         for (damage, expected) in [
             ("rm bad/server-key.pem", "server-key.pem"),
@@ -225,13 +268,14 @@ fn unusable_bundles_change_nothing() -> Result<()> {
                 "overrides its setting bootstrap_expect",
             ),
             (
-                "rm /etc/lictor/server.hcl; cp bad/* /etc/lictor",
-                "no agent has used it with a cluster key",
+                "echo 'tls { internal_rpc { verify_incoming = false } }' >/etc/lictor/server.hcl",
+                "overrides its setting tls.internal_rpc",
             ),
             (
-                "sed -i /initial_management/d /etc/lictor/lictor.hcl",
-                "would restore acl.tokens.initial_management",
+                "rm /etc/lictor/server.hcl; echo 'nope = 1' >>/etc/lictor/lictor.hcl",
+                "the installed configuration is invalid",
             ),
+            ("cp bad/* /etc/lictor", "no agent has used it with a cluster key"),
             ("echo masked >/run/lictor.state", "systemctl unmask"),
         ] {
             host.shell

@@ -7,6 +7,7 @@ use clap::Args;
 
 use super::OutputFormat;
 use super::connection::ClientArgs;
+use super::tls::VALIDITY_MAX_DAYS;
 
 #[derive(Debug, Args)]
 pub(crate) struct InitArgs {
@@ -28,10 +29,10 @@ pub(crate) struct InitArgs {
     #[arg(long, default_value = "dc1")]
     pub(crate) dc: String,
     /// Additional DNS name to include in the servers' certificates; may be repeated.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = parse_dns_name)]
     pub(crate) dnsname: Vec<String>,
     /// Validity period of the agents' certificates, in days.
-    #[arg(long, default_value_t = 365)]
+    #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=VALIDITY_MAX_DAYS))]
     pub(crate) days: u32,
     /// Output directory of an earlier `lictor init`. The new datacenter shares its CA and cluster key, and joins its servers.
     #[arg(long, value_name = "DIR")]
@@ -42,6 +43,15 @@ pub(crate) struct InitArgs {
     /// Output directory. It must not exist yet.
     #[arg(long, value_name = "DIR", default_value = "cluster")]
     pub(crate) out: PathBuf,
+}
+
+/// Rejects a list of names or a URL, with which no client would accept the certificate.
+fn parse_dns_name(text: &str) -> Result<String, &'static str> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.*".contains(&byte);
+    if text.is_empty() || !text.bytes().all(is_allowed) {
+        return Err("expected one DNS name, such as kv.example.com; repeat the flag for more");
+    }
+    Ok(text.to_owned())
 }
 
 #[derive(Debug, Args)]

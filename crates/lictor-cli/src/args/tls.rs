@@ -5,6 +5,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
+/// Maximum validity period of a certificate. A certificate cannot express a date after the year 9999.
+pub(super) const VALIDITY_MAX_DAYS: i64 = 2_000_000;
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum TlsCommand {
     /// Create a certificate authority (CA).
@@ -35,7 +38,7 @@ pub(crate) struct CaArgs {
     #[arg(long, default_value = "consul")]
     pub(crate) domain: String,
     /// Validity period of the CA certificate, in days.
-    #[arg(long, default_value_t = 1825)]
+    #[arg(long, default_value_t = 1825, value_parser = clap::value_parser!(u32).range(..=VALIDITY_MAX_DAYS))]
     pub(crate) days: u32,
     /// Common name of the CA certificate. The certificate's serial number is appended to it.
     #[arg(long, default_value = "Lictor Agent CA")]
@@ -70,7 +73,7 @@ pub(crate) struct CertArgs {
     #[arg(long)]
     pub(crate) node: Option<String>,
     /// Validity period of the certificate, in days.
-    #[arg(long, default_value_t = 365)]
+    #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(..=VALIDITY_MAX_DAYS))]
     pub(crate) days: u32,
     /// Path of the CA certificate [default: <DOMAIN>-agent-ca.pem].
     #[arg(long, value_name = "FILE")]

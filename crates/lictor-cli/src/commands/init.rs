@@ -131,16 +131,26 @@ fn load(configuration: String) -> Result<RuntimeConfig, CommandError> {
     sources.load().map_err(|error| CommandError(error.to_string()))
 }
 
-/// Writes new files into the output directory.
+/// Writes new files into the output directory. After a failure, such as a full disk, it removes them, because a partial bundle
+/// would block a second attempt.
 fn write_files(out: &Path, files: &[PlannedFile]) -> CommandResult {
-    for (name, text, mode) in files {
+    let paths = files.iter().map(|(name, ..)| out.join(name));
+    let new_paths: Vec<_> = paths
+        .filter(|path| !path.is_symlink() && !path.exists())
+        .collect();
+    let result = files.iter().try_for_each(|(name, text, mode)| {
         let path = out.join(name);
         let dir = path.parent().unwrap_or(out);
         let created = DirBuilder::new().mode(0o700).recursive(true).create(dir);
         created.map_err(|error| write_error(dir, &error))?;
-        create_new_file(&path, text, *mode).map_err(|error| write_error(&path, &error))?;
+        create_new_file(&path, text, *mode).map_err(|error| write_error(&path, &error))
+    });
+    for path in new_paths.iter().rev().filter(|_| result.is_err()) {
+        // Some of the files were never created, and a directory that has other files must stay.
+        let _ = std::fs::remove_file(path);
+        let _ = std::fs::remove_dir(path.parent().unwrap_or(out));
     }
-    Ok(())
+    result
 }
 
 fn write_error(path: &Path, error: &std::io::Error) -> CommandError {
@@ -372,7 +382,7 @@ fn print_next_steps(
          {create_dns_token}\n\n\
          The web UI is at https://{first}:{HTTPS_PORT}/ui/. Import {out}/ca.pem into the browser first.\n\
          The management token is also stored in {out}/server-*/lictor.hcl, as acl.tokens.initial_management.\n\
-         To revoke it, remove that setting on every server, run `lictor reload` on each, and delete the token.",
+         To revoke it, remove that setting there and on every server, run `lictor reload` on each, and delete the token.",
         cluster.token
     ))
 }
@@ -480,6 +490,39 @@ mod tests {
 
         assert!(result.failure.is_some());
         assert!(!out.exists());
+    }
+
+    #[test]
+    fn flags_that_would_give_unusable_certificates_are_rejected() {
+        for (line, is_valid) in [
+            ("init -days=1 -dnsname=*.kv.example", true),
+            ("init -days=0", false),
+            ("init -days=3000000", false),
+            ("tls ca create -days=3000000", false),
+            ("tls cert create -server -days=3000000", false),
+            ("init -dnsname=a.example,b.example", false),
+            ("init -dnsname=https://a.example", false),
+        ] {
+            let argv = ["lictor"]
+                .into_iter()
+                .chain(line.split(' '))
+                .map(std::ffi::OsString::from);
+
+            assert_eq!(crate::parse(argv).is_ok(), is_valid, "{line}");
+        }
+    }
+
+    #[test]
+    fn failed_write_removes_only_its_own_files() {
+        let dir = tempfile::tempdir().expect("failed to create temporary directory");
+        fs::write(dir.path().join("taken"), "old").expect("failed to write a file");
+        let files =
+            ["client-1/first", "client-1/second", "taken"].map(|name| (name.into(), "new".to_owned(), 0o600));
+
+        assert!(super::write_files(dir.path(), &files).is_err());
+
+        assert!(!dir.path().join("client-1").exists());
+        assert_eq!(fs::read(dir.path().join("taken")).ok(), Some(b"old".to_vec()));
     }
 
     #[test]

@@ -20,7 +20,7 @@ use lictor_client::os_error;
 use lictor_config::{ConfigSources, DataDir, RuntimeConfig};
 
 use self::bundle::Bundle;
-use super::init::CONFIG_DIR;
+use super::init::{CONFIG_DIR, CONFIG_FILE};
 use super::{CommandError, CommandResult, Ui};
 use crate::args::init::{ExistingData, InstallArgs};
 
@@ -39,18 +39,33 @@ pub(crate) async fn run(args: &InstallArgs, ui: &mut Ui<'_>) -> CommandResult {
     };
     let (_lock, group) = check_host().map_err(refused)?;
     let bundle = Bundle::load(&args.bundle, ui.definitions).map_err(refused)?;
-    let sources = ConfigSources {
-        paths: vec![CONFIG_DIR.into()],
-        ..ConfigSources::default()
-    };
-    let installed = sources.load().ok();
-    bundle
-        .check_revives_no_token(installed.as_ref())
-        .map_err(refused)?;
+    let installed = load_installed(args.data).map_err(refused)?;
     let data = choose_data(&bundle, installed.as_ref(), args.data)
         .await
         .map_err(refused)?;
+    bundle
+        .check_revives_no_token(installed.as_ref(), data)
+        .map_err(refused)?;
+    if data == ExistingData::Keep && !bundle.config.server && existing_data::is_of_server(&bundle.data_dir) {
+        return Err(refused(format!(
+            "it is for a client agent, which cannot serve the server's data in {}. Pass -data=replace to move that data aside.",
+            bundle.data_dir.display()
+        )));
+    }
 
+    install(&bundle, data, group, ui)?;
+    // On the host where `init` ran, the bundle is the original, which the operator needs to rebuild the cluster.
+    if !args.bundle.join("../ca.pem").exists() {
+        ui.line(format_args!(
+            "Delete {} from this host, because it contains secrets.",
+            args.bundle.display()
+        ))?;
+    }
+    Ok(())
+}
+
+/// Makes the service run the bundle. `group` is the ID of the service's group.
+fn install(bundle: &Bundle, data: ExistingData, group: u32, ui: &mut Ui<'_>) -> CommandResult {
     if data == ExistingData::Replace {
         systemctl("stop").map_err(|reason| CommandError(format!("Error stopping Lictor: {reason}")))?;
         let moved = existing_data::move_aside(&bundle.data_dir).map_err(|reason| {
@@ -88,13 +103,6 @@ pub(crate) async fn run(args: &InstallArgs, ui: &mut Ui<'_>) -> CommandResult {
     ui.line(format_args!(
         "Started {role} {node} of datacenter {datacenter} at {address}"
     ))?;
-    // On the host where `init` ran, the bundle is the original, which the operator needs to rebuild the cluster.
-    if !args.bundle.join("../ca.pem").exists() {
-        ui.line(format_args!(
-            "Delete {} from this host, because it contains secrets.",
-            args.bundle.display()
-        ))?;
-    }
     Ok(())
 }
 
@@ -121,6 +129,24 @@ fn check_host() -> Result<(File, u32), String> {
     dir.try_lock()
         .map_err(|_| "another `lictor install` is running on this host.")?;
     Ok((dir, group))
+}
+
+/// Loads the installed configuration, if there is a valid one. An invalid one may name a data directory that the bundle would
+/// abandon, so the operator must then choose what happens to the data.
+fn load_installed(requested: Option<ExistingData>) -> Result<Option<RuntimeConfig>, String> {
+    let sources = ConfigSources {
+        paths: vec![CONFIG_DIR.into()],
+        ..ConfigSources::default()
+    };
+    match sources.load() {
+        Err(error) if requested.is_none() && Path::new(CONFIG_DIR).join(CONFIG_FILE).exists() => {
+            Err(format!(
+                "the installed configuration is invalid, so its data directory is unknown: {error}\n\
+             Correct it, or pass -data=keep or -data=replace."
+            ))
+        }
+        result => Ok(result.ok()),
+    }
 }
 
 /// Decides what happens to the host's data. Fails if it would stop using data without `-data=replace`.

@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 
 use lictor_config::{ConfigSources, DefinitionValidators, RuntimeConfig, read_pem};
 
+use super::existing_data::was_secured;
 use super::{create_replaced_dir, data_dir, failed_to};
+use crate::args::init::ExistingData;
 use crate::commands::init::{CONFIG_DIR, CONFIG_FILE, DATA_DIR};
 use crate::commands::unusable_certificates;
 
@@ -50,6 +52,11 @@ impl Bundle {
                 "its data_dir {} does not exist. Create that directory, or generate the bundle without -in-place.",
                 data_dir.display()
             ));
+        }
+        if let (Ok(dir), Ok(data_dir)) = (fs::canonicalize(dir), fs::canonicalize(&data_dir))
+            && dir.starts_with(data_dir)
+        {
+            return Err("it is inside the data directory. Move it elsewhere.".to_owned());
         }
         if UdpSocket::bind((config.bind_addr, 0))
             .is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
@@ -92,19 +99,31 @@ impl Bundle {
         member(installed).is_some_and(|installed| Some(installed) == member(&self.config))
     }
 
-    /// Fails if the bundle has a management token that the operator has removed from the `installed` configuration of the same
-    /// member, in order to revoke it. The server would create that token again when it next became the leader.
-    pub(super) fn check_revives_no_token(&self, installed: Option<&RuntimeConfig>) -> Result<(), String> {
-        let has_token = |config: &RuntimeConfig| {
-            config
-                .acl
-                .as_ref()
-                .is_some_and(|acl| !acl.initial_management.is_empty())
+    /// Fails if the bundle has a management token that the operator may have revoked. The server would create that token again
+    /// when it next became the leader.
+    ///
+    /// The operator has then removed or replaced the token in the `installed` configuration of the same member. After a purge of
+    /// the package, only the secured data remains, and nothing shows whether the token was revoked.
+    pub(super) fn check_revives_no_token(
+        &self,
+        installed: Option<&RuntimeConfig>,
+        data: ExistingData,
+    ) -> Result<(), String> {
+        let token = |config: &RuntimeConfig| {
+            let token = config.acl.as_ref().map(|acl| acl.initial_management.clone());
+            token.filter(|token| !token.is_empty())
         };
-        if has_token(&self.config) && installed.is_some_and(|it| self.is_same_member(it) && !has_token(it)) {
+        let may_be_revoked = match installed
+            .filter(|installed| installed.peer_tls.ca_file.is_some() || installed.encrypt.is_some())
+        {
+            Some(installed) => self.is_same_member(installed) && token(installed) != token(&self.config),
+            None => data == ExistingData::Keep && was_secured(&self.data_dir),
+        };
+        if may_be_revoked && token(&self.config).is_some() {
             return Err(format!(
-                "it would restore acl.tokens.initial_management, which was removed on this host. Remove it from the bundle \
-                 too. To rebuild a lost cluster with that token, delete {CONFIG_DIR}/{CONFIG_FILE} instead."
+                "it would restore acl.tokens.initial_management, which this host does not have and may have been revoked. Remove \
+                 it from the bundle. To rebuild a lost cluster with that token, delete {CONFIG_DIR}/{CONFIG_FILE} and pass \
+                 -data=replace."
             ));
         }
         Ok(())
@@ -167,6 +186,7 @@ fn overridden_setting(own: &RuntimeConfig, merged: &RuntimeConfig) -> Option<&'s
         ("bind_addr", own.bind_addr != merged.bind_addr),
         ("acl", default_policy(own) != default_policy(merged)),
         ("encrypt", own.encrypt != merged.encrypt),
+        ("tls.internal_rpc", own.peer_tls.policy != merged.peer_tls.policy),
         ("ca_file", own.peer_tls.ca_file != merged.peer_tls.ca_file),
     ];
     differences

@@ -40,6 +40,11 @@ pub(super) fn was_secured(dir: &Path) -> bool {
     dir.join(PEER_AUTH_FILE).exists()
 }
 
+/// Returns whether `dir` has a Raft log, which a client agent does not write.
+pub(super) fn is_of_server(dir: &Path) -> bool {
+    dir.join("raft").exists()
+}
+
 /// Succeeds if `dir` belongs to a running single server to which no client has written. The error says why that is not certain.
 pub(super) async fn check_unused(installed: &RuntimeConfig, dir: &Path) -> Result<(), String> {
     let address = installed.http.iter().find_map(|address| match address {
