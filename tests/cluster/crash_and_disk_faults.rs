@@ -2,7 +2,7 @@
 //! workload (transfers between accounts) must stay constant, and no acknowledged write may be lost.
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use lictor_tests::{Bank, Cluster, Load, SmallDisk, skip, wait_until};
 use rustix::process::Signal;
 
-use crate::fault_injection_shim::Shim;
+use crate::fault_injection_shim::{Shim, with_shim};
 use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories, with_cluster};
 
 /// Stops the bank workload and prints its statistics.
@@ -329,6 +329,49 @@ fn slow_disk_on_one_server_does_not_slow_the_cluster() -> Result<()> {
             load.await_more(30)?;
             verify_histories(cluster, &[0, 1, 2], &load.stop(cluster)?)?;
         }
+        Ok(())
+    })
+}
+
+/// C source of an `LD_PRELOAD` library that fails the fsync of an uploaded snapshot if it would write more than 20 MiB.
+const LARGE_FSYNC_SHIM: &str = r#"
+#include <string.h>
+
+static off_t synced;
+
+static int act(const char *name, int fd) {
+    char link[64], path[4096] = "";
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    if (readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/restore/")) {
+        off_t size = lseek(fd, 0, SEEK_CUR);
+        if (size - synced > 20 << 20) { errno = EIO; return -1; }
+        synced = size;
+    }
+    return ((int (*)(int))dlsym(RTLD_NEXT, name))(fd);
+}
+
+int fsync(int fd) { return act("fsync", fd); }
+int fdatasync(int fd) { return act("fdatasync", fd); }
+"#;
+
+/// An fsync of gigabytes would block the fsyncs of the Raft log for seconds.
+#[test]
+fn restored_snapshot_is_written_to_disk_in_steps() -> Result<()> {
+    with_shim(LARGE_FSYNC_SHIM, Cluster::new(1, 1)?, |shim, cluster| {
+        cluster.launch_with(0, |options| options.env = shim.env())?;
+        cluster.await_ready()?;
+        let (server, mut random) = (cluster.server(0), File::open("/dev/urandom")?);
+        let mut value = vec![0; 500_000];
+        for number in 0..60 {
+            random.read_exact(&mut value)?;
+            ensure!(server.put(&format!("/v1/kv/{number}"), &value)?.is_true());
+        }
+        let snapshot = server.get("/v1/snapshot")?.body;
+        ensure!(snapshot.len() > 25 << 20);
+
+        let response = server.put("/v1/snapshot", snapshot)?;
+
+        ensure!(response.status == 200, "{}", response.text());
         Ok(())
     })
 }

@@ -21,7 +21,7 @@ use crate::write::state_quota::StateQuota;
 /// SHA-256 checksum of a snapshot file.
 pub(crate) type SnapshotChecksum = [u8; 32];
 
-/// Number of bytes written between checks of the free disk space.
+/// Number of bytes written between checks of the free disk space, and between fsyncs.
 const SPACE_CHECK_BYTES: u64 = 16 << 20;
 /// Maximum number of concurrent snapshot uploads. Each can be as large as the state.
 const UPLOADS_MAX: usize = 8;
@@ -363,6 +363,9 @@ impl io::Write for TempFile {
     /// log.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.bytes_until_space_check == 0 {
+            // A single fsync of a large snapshot would block those of the Raft log on the same disk, for long enough that the
+            // leader gives up its leadership.
+            self.file.sync_data()?;
             self.check_free_space()?;
             self.bytes_until_space_check = SPACE_CHECK_BYTES;
         }
