@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::direct_path::SLOW_DISK_SHIM;
 use crate::fault_injection_shim::with_shim;
 use crate::moved_requests::{agent_at_follower, with_acls};
+use crate::single_faults::SERVERS;
 use crate::{FAST_PROMOTION_HCL, TIMEOUT};
 
 pub(crate) const MANAGEMENT_TOKEN: &str = "c0ffee00-1111-4222-8333-444444444444";
@@ -108,7 +109,7 @@ fn client_agent_enforces_token_permissions() -> Result<()> {
 #[test]
 fn client_agent_accepts_a_token_that_its_server_has_not_applied_yet() -> Result<()> {
     with_shim(SLOW_DISK_SHIM, with_acls()?, |shim, cluster| {
-        for number in cluster.all() {
+        for number in SERVERS {
             let flag = ("SLOW_FLAG".to_owned(), number.to_string());
             cluster.launch_with(number, |options| options.env = [shim.env(), vec![flag]].concat())?;
         }

@@ -132,8 +132,8 @@ fn plain_acquire_does_not_bypass_the_queue() -> Result<()> {
         server.put(&format!("/v1/kv/l?acquire={first}"), "v")?;
         let pending = enqueue_all(server, &[second])?.remove(0).1;
 
-        server.put(&format!("/v1/session/destroy/{first}"), "")?;
         let destroyed_at = Instant::now();
+        server.put(&format!("/v1/session/destroy/{first}"), "")?;
         wait_until("the lock to be granted to the first waiter", TIMEOUT, || {
             let rejected = server.put(&format!("/v1/kv/l?acquire={other}&explain"), "mine")?;
             ensure!(rejected.is_false(), "a plain acquire bypassed the lock queue");
