@@ -48,8 +48,8 @@
 # make sockaddr      compare address templates with the Go library on generated input; needs Go and root
 # make bench         run the benchmark; CONSUL, ETCD and BASELINE (an earlier Lictor) are binaries to measure in the same run
 # make performance-page
-#                    run the whole benchmark with Consul and etcd, and regenerate the performance page and the README's
-#                    chart; needs Go, Python and an idle machine
+#                    run the whole benchmark with the packages' binary, Consul and etcd, and regenerate the performance page
+#                    and the README's chart; needs Go, Python and an idle machine
 #
 # make dist          build tarballs, Debian packages and container images, test them, and run all tests with their binary
 # make macos-check   check that the client commands and `agent -dev` compile for macOS; needs Python
@@ -68,7 +68,7 @@ export CONSUL_BIN ?= $(CACHE)/peers/consul
 endif
 BIN := $(TARGET_DIR)/release/lictor
 # The binary that the amd64 packages contain.
-DIST_BIN := $(TARGET_DIR)/x86_64-unknown-linux-gnu/release/lictor
+DIST_BIN := $(TARGET_DIR)/x86_64-unknown-linux-gnu/release-lto/lictor
 QUICK_BIN := $(TARGET_DIR)/quick/lictor
 # The binary that `make check` and `make test` start. By default it is the one that Cargo builds with the tests.
 TEST_BIN := $(abspath $(or $(LICTOR_BIN),$(TARGET_DIR)/debug/lictor))
@@ -77,8 +77,9 @@ SUITE_BIN := $(abspath $(or $(LICTOR_BIN),$(BIN)))
 ifdef LICTOR_BIN
 export override LICTOR_BIN := $(TEST_BIN)
 endif
-# The number of concurrent tests in each of the three concurrent stages of `make test`, and in the end-to-end stage of `make check`.
-TEST_THREADS ?= 4
+# The number of concurrent tests in most stages of `make test`, in its longest stage, and in the end-to-end stage of `make check`.
+TEST_THREADS ?= 3
+CLUSTER_THREADS ?= 5
 CHECK_THREADS ?= 16
 # The products that `make deployments` runs.
 WITH ?= lictor consul
@@ -89,10 +90,16 @@ CARGO_TEST := cargo test --no-fail-fast
 # Also runs the tests that need root or other programs. Each reports a skip if its prerequisite is missing.
 ALL := -- --include-ignored
 # The black-box test targets, except those with a stage of their own.
-SERVER_TESTS := $(filter-out cluster large_state,$(shell sed -n '/^\[\[test\]\]/{n;s/name = "\(.*\)"/\1/p;}' crates/lictor/Cargo.toml))
+SERVER_TESTS := $(filter-out cluster soak large_state, \
+    $(shell sed -n '/^\[\[test\]\]/{n;s/name = "\(.*\)"/\1/p;}' crates/lictor/Cargo.toml))
 # The names of the integration test targets of the library crates.
 CRATE_TESTS := repository_rules $(sort $(basename $(notdir $(wildcard crates/*/tests/*.rs) \
     $(patsubst %/main.rs,%,$(wildcard crates/*/tests/*/main.rs)))))
+UNIT_TESTS := --lib --bins $(addprefix --test ,$(CRATE_TESTS))
+# The stages get these filters from the environment, which keeps their commands readable.
+include tests/timed-tests.mk
+export TIMED_TESTS TIMED_LOAD_TESTS
+export UNTIMED := $(addprefix --skip ,$(TIMED_TESTS) $(TIMED_LOAD_TESTS))
 # The end-to-end tests that run a second time, with ACLs enabled and a management token.
 TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_checks:: locks:: lock_queues:: \
     consul_parity:: prepared_queries:: api_extensions:: leader_election:: --skip fair_locks::
@@ -121,12 +128,12 @@ check:
 	cargo test --no-run --lib --bins --test e2e
 	@scripts/run-test-stages \
 	    "&end-to-end tests" "$(CARGO_TEST) --test e2e -- --test-threads=$(CHECK_THREADS)" \
-	    "formatting" "cargo fmt --all --check" \
+	    "&formatting" "cargo fmt --all --check" \
 	    "unit tests" "$(CARGO_TEST) --lib --bins"
 
-# Most tests wait for timeouts and elections rather than compute, so they run concurrently, with more threads than cores.
-# The conformance tests compare response times with recordings, so only the doc tests, which use one core, run beside them. The
-# large state test runs late, because its background load lasts as long as it does, so it does more work on a busy machine.
+# The tests that bound wall time run first, with little else beside them: the conformance tests, which compare response times with
+# recordings, and those in tests/timed-tests.mk. All others share the machine. Most of them wait for timeouts and elections rather
+# than compute, so they run with more threads than cores.
 test:
 	@scripts/install-deps test
 	-@scripts/install-deps browser
@@ -134,15 +141,19 @@ test:
 	cargo test --no-run --tests
 	@RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
 	    "&doc tests" "$(CARGO_TEST) --doc" \
+	    "&performance page" "scripts/performance-page --check" \
 	    "conformance tests" "scripts/conformance $(TEST_BIN)" \
-	    "performance page" "scripts/performance-page --check" \
-	    "&cluster tests" "$(CARGO_TEST) --test cluster $(ALL)" \
-	    "&end-to-end, manual and load tests" "$(CARGO_TEST) $(addprefix --test ,$(SERVER_TESTS)) $(ALL)" \
-	    "unit and integration tests" "$(CARGO_TEST) --lib --bins $(addprefix --test ,$(CRATE_TESTS)) $(ALL)" \
-	    "examples" "$(CARGO_TEST) --test guide $(ALL) --test-threads=12" \
-	    "end-to-end tests with ACLs" "LICTOR_TEST_ACLS=1 $(CARGO_TEST) --test e2e $(ALL) $(TESTS_WITH_ACLS)" \
-	    "web UI tests" "LICTOR_BIN=$(TEST_BIN) LICTOR_SHOTS=$(TARGET_DIR)/ui-screenshots scripts/ui-test" \
-	    "large state test" "$(CARGO_TEST) --test large_state $(ALL)"
+	    "&end-to-end tests with ACLs" "LICTOR_TEST_ACLS=1 $(CARGO_TEST) --test e2e $(ALL) $(TESTS_WITH_ACLS)" \
+	    "&timed tests" "$(CARGO_TEST) $(UNIT_TESTS) --test e2e $(ALL) \$$TIMED_TESTS" \
+	    "timed cluster tests" "$(CARGO_TEST) --test cluster $(ALL) --test-threads=16 \$$TIMED_TESTS" \
+	    "&soak test" "$(CARGO_TEST) --test soak $(ALL)" \
+	    "timed tests under load" "$(CARGO_TEST) --test cluster --test e2e $(ALL) --test-threads=2 \$$TIMED_LOAD_TESTS" \
+	    "large state test" "$(CARGO_TEST) --test large_state $(ALL)" \
+	    "&unit and integration tests" "$(CARGO_TEST) $(UNIT_TESTS) $(ALL) \$$UNTIMED" \
+	    "&end-to-end, manual and fault tests" "$(CARGO_TEST) $(addprefix --test ,$(SERVER_TESTS)) $(ALL) \$$UNTIMED" \
+	    "&examples" "$(CARGO_TEST) --test guide $(ALL)" \
+	    "&web UI tests" "LICTOR_BIN=$(TEST_BIN) LICTOR_SHOTS=$(TARGET_DIR)/ui-screenshots scripts/ui-test" \
+	    "cluster tests" "$(CARGO_TEST) --test cluster $(ALL) --test-threads=$(CLUSTER_THREADS) \$$UNTIMED"
 
 build: deps
 	cargo build --release -p lictor
@@ -288,7 +299,8 @@ bench: $(if $(LICTOR_BIN),,build)
 
 performance-page: consul
 	tests/peers/install.sh etcd $(CACHE)/peers
-	$(MAKE) bench CONSUL=$(CACHE)/peers/consul ETCD=$(CACHE)/peers/etcd \
+	$(if $(LICTOR_BIN),,ARCHITECTURES=amd64 IMAGE_SOURCES=no scripts/dist)
+	$(MAKE) bench LICTOR_BIN=$(or $(LICTOR_BIN),$(DIST_BIN)) CONSUL=$(CACHE)/peers/consul ETCD=$(CACHE)/peers/etcd \
 	    ARGS='--results docs/reference/performance.json $(ARGS)'
 	scripts/performance-page
 

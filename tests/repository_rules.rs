@@ -433,6 +433,28 @@ fn mutations_have_a_header_and_still_apply() {
     }
 }
 
+/// After a rename, a timed test would silently run beside all the others again.
+#[test]
+fn timed_tests_exist() {
+    let list = std::fs::read_to_string(root().join("tests/timed-tests.mk")).unwrap();
+    let entries = list.lines().filter_map(|line| line.strip_prefix("    "));
+    let entries: Vec<_> = entries.map(|line| line.trim_end_matches(" \\")).collect();
+    let sources = sources();
+
+    let exists = |entry: &str| {
+        let (module, name) = entry.rsplit_once("::").unwrap_or(("", entry));
+        let path = module.replace("::", "/");
+        let is_in = |file: &str| module.is_empty() || file.ends_with(&format!("/{path}.rs"));
+        let function = format!("fn {name}(");
+        sources
+            .iter()
+            .any(|(file, text)| is_in(file) && text.contains(&function))
+    };
+    let missing: Vec<_> = entries.iter().filter(|entry| !exists(entry)).collect();
+
+    assert!(!entries.is_empty() && missing.is_empty(), "{missing:?}");
+}
+
 #[test]
 fn every_crate_has_crate_level_docs() {
     let undocumented = violations(|name, text| {

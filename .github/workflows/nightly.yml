@@ -59,7 +59,7 @@ jobs:
         run: ARCHITECTURES=amd64 scripts/dist
       - name: Run the suites
         # On SIGTERM the table is still printed, and there is time left to upload the logs.
-        run: timeout 310m make nightly LICTOR_BIN=target/x86_64-unknown-linux-gnu/release/lictor
+        run: timeout 310m make nightly LICTOR_BIN=target/x86_64-unknown-linux-gnu/release-lto/lictor
         env:
           SUITES: ${{ inputs.suites || matrix.part }}
       - uses: actions/upload-artifact@v4

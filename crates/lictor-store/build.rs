@@ -15,7 +15,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
 
     let output = Command::new(SCRIPT)
-        .args([env::var("PROFILE")?, env::var("TARGET")?])
+        .arg(env::var("TARGET")?)
         .stderr(Stdio::inherit())
         .output()?;
     if !output.status.success() {
