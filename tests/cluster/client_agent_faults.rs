@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use lictor_tests::{Cluster, Response, Server, join_address, run_binary, wait_until, wipe_data_dir};
 use rustix::process::Signal;
 
+use crate::client_agent_acl::MANAGEMENT_TOKEN;
 use crate::{TIMEOUT, with_cluster};
 
 /// A request that runs in the background. It yields the response and the time that the response took.
@@ -48,7 +49,9 @@ impl Pending {
 /// Returns the number of the agent's upstream server. That server produces the member list, and lists itself
 /// first.
 pub(crate) fn upstream(cluster: &Cluster, agent: &Server) -> Result<usize> {
-    let members = agent.get("/v1/agent/members")?.json()?;
+    let members = agent
+        .get(&format!("/v1/agent/members?token={MANAGEMENT_TOKEN}"))?
+        .json()?;
     let mut numbers = cluster.all().into_iter();
     numbers
         .find(|&number| members[0]["Name"] == cluster.server(number).node())

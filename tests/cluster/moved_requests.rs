@@ -28,9 +28,12 @@ pub(crate) fn agent_at_follower(cluster: &Cluster) -> Result<(Server, usize, usi
     let (follower, leader) = wait_until("the agent to use a follower", TIMEOUT, || {
         let (server, leader) = (upstream(cluster, &agent)?, cluster.await_leader(&SERVERS)?);
         if server == leader {
-            agent
-                .client()
-                .request("POST", "/v1/operator/raft/transfer-leader", &[], b"")?;
+            agent.client().request(
+                "POST",
+                "/v1/operator/raft/transfer-leader",
+                &[("X-Consul-Token", MANAGEMENT_TOKEN)],
+                b"",
+            )?;
         }
         Ok((server != leader).then_some((server, leader)))
     })?;

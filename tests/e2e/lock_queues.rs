@@ -322,19 +322,20 @@ fn release_wakes_one_of_many_waiters_with_one_log_entry() -> Result<()> {
                 .context("the lock has no Waiting list")?;
             Ok((waiters.len() == CLIENTS).then(|| waiters[0].clone()))
         })?;
-        let applied = || -> Result<u64> {
-            let stats = server.get("/v1/agent/self")?.json()?["Stats"]["raft"]["applied_index"].clone();
-            stats
-                .as_str()
-                .and_then(|index| index.parse().ok())
-                .context("the response has no applied_index field")
+        let write_marker = |value: &str| {
+            server.put("/v1/kv/marker", value)?;
+            server.get("/v1/kv/marker")?.index()
         };
-        let before = applied()?;
+        let before = write_marker("before")?;
 
         server.put(&format!("/v1/kv/l?release={first}"), "")?;
 
         assert_eq!(lock_info(server)?["Session"], next);
-        assert_eq!(applied()?, before + 1);
+        assert_eq!(
+            write_marker("after")?,
+            before + 2,
+            "one entry should lie between the markers"
+        );
         // Exactly one connection has a response to read.
         let has_response = |stream: &TcpStream| -> Result<bool> {
             stream.set_nonblocking(true)?;
