@@ -95,7 +95,7 @@ SERVER_TESTS := $(filter-out cluster soak large_state, \
 # The names of the integration test targets of the library crates.
 CRATE_TESTS := repository_rules $(sort $(basename $(notdir $(wildcard crates/*/tests/*.rs) \
     $(patsubst %/main.rs,%,$(wildcard crates/*/tests/*/main.rs)))))
-UNIT_TESTS := --lib --bins $(addprefix --test ,$(CRATE_TESTS))
+UNIT_TESTS := --lib --bins $(addprefix --test ,$(filter-out simulated_runs federation,$(CRATE_TESTS)))
 # The stages get these filters from the environment, which keeps their commands readable.
 include tests/timed-tests.mk
 export TIMED_TESTS TIMED_LOAD_TESTS
@@ -131,9 +131,9 @@ check:
 	    "&formatting" "cargo fmt --all --check" \
 	    "unit tests" "$(CARGO_TEST) --lib --bins"
 
-# The tests that bound wall time run first, with little else beside them: the conformance tests, which compare response times with
-# recordings, and those in tests/timed-tests.mk. All others share the machine. Most of them wait for timeouts and elections rather
-# than compute, so they run with more threads than cores.
+# The tests that bound wall time run first: the conformance tests, which compare response times with recordings, and those in
+# tests/timed-tests.mk. The simulations use the cores that they leave idle, at the lowest priority. All other tests share the
+# machine. Most of them wait for timeouts and elections rather than compute, so they run with more threads than cores.
 test:
 	@scripts/install-deps test
 	-@scripts/install-deps browser
@@ -141,9 +141,11 @@ test:
 	cargo test --no-run --tests
 	@RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
 	    "&doc tests" "$(CARGO_TEST) --doc" \
+	    "&simulation" "nice -n 19 $(CARGO_TEST) --test simulated_runs $(ALL)" \
 	    "&performance page" "scripts/performance-page --check" \
 	    "conformance tests" "scripts/conformance $(TEST_BIN)" \
 	    "&end-to-end tests with ACLs" "LICTOR_TEST_ACLS=1 $(CARGO_TEST) --test e2e $(ALL) $(TESTS_WITH_ACLS)" \
+	    "&discovery simulation" "nice -n 19 $(CARGO_TEST) --test federation $(ALL)" \
 	    "&timed tests" "$(CARGO_TEST) $(UNIT_TESTS) --test e2e $(ALL) \$$TIMED_TESTS" \
 	    "timed cluster tests" "$(CARGO_TEST) --test cluster $(ALL) --test-threads=16 \$$TIMED_TESTS" \
 	    "&soak test" "$(CARGO_TEST) --test soak $(ALL)" \
