@@ -170,6 +170,11 @@ fn snapshot_of_release_0_1_0_is_restored_with_its_retention_rule() -> Result<()>
     restore_with_acls(fixture!("0.1.0"))
 }
 
+#[test]
+fn snapshot_of_release_0_2_0_is_restored_with_the_state_of_cluster_version_2() -> Result<()> {
+    restore_with_acls(fixture!("0.2.0"))
+}
+
 fn restore_with_acls(fixture: (&[u8], &str)) -> Result<()> {
     if is_consul()? {
         return skip("Consul cannot restore Lictor's snapshots");
