@@ -38,6 +38,22 @@ fn shutdown_responds_to_blocking_queries() -> Result<()> {
     Ok(())
 }
 
+/// Starts a server that serves its open connections for a minute after a shutdown has begun.
+fn start_with_long_drain() -> Result<Server> {
+    Server::start_with(ServerOptions {
+        hcl: "performance { leave_drain_time = \"20m\" }".to_owned(),
+        ..ServerOptions::default()
+    })
+}
+
+/// Sends SIGTERM, and waits until the server accepts no new connection.
+fn begin_shutdown(server: &Server) -> Result<()> {
+    server.signal(Signal::TERM)?;
+    wait_until("the listener to close", Duration::from_secs(60), || {
+        Ok(server.client().connect().is_err().then_some(()))
+    })
+}
+
 /// A client sends its next write just as the server begins to shut down. If the server closed the connection, the client could
 /// not know whether the write was applied.
 #[test]
@@ -45,19 +61,13 @@ fn shutdown_serves_one_more_request_on_an_open_connection() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("Consul closes idle connections at once");
     }
-    let mut server = Server::start_with(ServerOptions {
-        hcl: "performance { leave_drain_time = \"20m\" }".to_owned(),
-        ..ServerOptions::default()
-    })?;
+    let mut server = start_with_long_drain()?;
     let request = b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nv";
     let mut stream = server.client().connect()?;
     stream.write_all(request)?;
     stream.peek(&mut [0])?;
 
-    server.signal(Signal::TERM)?;
-    wait_until("the listener to close", Duration::from_secs(60), || {
-        Ok(server.client().connect().is_err().then_some(()))
-    })?;
+    begin_shutdown(&server)?;
     stream.write_all(request)?;
     let mut responses = String::new();
     stream.read_to_string(&mut responses)?;
@@ -75,20 +85,14 @@ fn shutdown_is_announced_in_the_response_to_a_request_in_progress() -> Result<()
     if lictor_tests::is_consul()? {
         return skip("Consul closes idle connections at once");
     }
-    let mut server = Server::start_with(ServerOptions {
-        hcl: "performance { leave_drain_time = \"20m\" }".to_owned(),
-        ..ServerOptions::default()
-    })?;
+    let mut server = start_with_long_drain()?;
     let mut stream = server.client().connect()?;
     stream.write_all(
         b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n",
     )?;
     stream.peek(&mut [0])?;
 
-    server.signal(Signal::TERM)?;
-    wait_until("the listener to close", Duration::from_secs(60), || {
-        Ok(server.client().connect().is_err().then_some(()))
-    })?;
+    begin_shutdown(&server)?;
     stream.write_all(b"v")?;
     let mut responses = String::new();
     stream.read_to_string(&mut responses)?;
