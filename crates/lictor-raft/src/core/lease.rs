@@ -33,6 +33,8 @@
 //!    `paused_leader_resumes_without_a_lease`.
 //! 7. An idle voter sleeps through ticks, and counts them before it handles a message ([`Core::ticks_until_due`]). Test in
 //!    `lictor-core`: `sleeping_follower_waits_the_full_timeout_after_each_heartbeat`.
+//! 8. Only responses to heartbeats that were sent at or after round n acknowledge it, because raft-rs never queues a context
+//!    again after confirming it ([`Core::confirm_peer_read`]). Test: `late_acknowledgment_of_a_retried_read_renews_no_lease`.
 
 use std::collections::VecDeque;
 

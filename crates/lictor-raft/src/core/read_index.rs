@@ -2,8 +2,8 @@
 //!
 //! raft-rs silently drops a request if there is no leader, or if the leader has not committed an entry in its
 //! term, and messages can be lost. The core therefore resends a request until it completes or times out. A
-//! retry keeps its context and is harmless, because the leader takes the read index after it first receives
-//! the request.
+//! retry keeps its context. The response to any attempt will do, because every attempt is sent after the read began.
+//! The leader gives each attempt of a follower its own context: see [`Core::confirm_peer_read`].
 //!
 //! If a request allows it, a leader with a valid lease responds without contacting a quorum, which takes two
 //! messages instead of six. The leader checks the lease against a time read after the request arrived, so its
@@ -29,6 +29,8 @@ pub(super) struct PendingReads {
     raft_id: u64,
     incarnation: u64,
     waiting: BTreeMap<ReadId, PendingRead>,
+    /// The serial number of the last request from a peer that was passed to raft-rs.
+    last_serial: u64,
 }
 
 struct PendingRead {
@@ -45,6 +47,7 @@ impl PendingReads {
             raft_id: config.id.0,
             incarnation: config.incarnation,
             waiting: BTreeMap::new(),
+            last_serial: 0,
         }
     }
 
@@ -91,6 +94,32 @@ impl<R: LogReader> Core<R> {
             },
         );
         self.raw.read_index(self.reads.context(id, allow_lease));
+    }
+
+    /// Passes a peer's request to raft-rs, with a serial number appended to its context.
+    ///
+    /// raft-rs matches heartbeat responses to requests by context, and a confirmed request confirms all that are queued before it.
+    /// Suppose that a leader answers a request and is then paused and replaced. On resuming, it queues a new read, then a retry of
+    /// the answered request, and then receives a late response to the first attempt's heartbeats. Without the serial number, that
+    /// response would confirm the retry, and so the new read, which would be stale. It would renew the lease in the same way.
+    pub(super) fn confirm_peer_read(&mut self, mut request: Message) {
+        self.reads.last_serial += 1;
+        for context in &mut request.entries {
+            context.data.extend(self.reads.last_serial.to_be_bytes());
+        }
+        self.step(request);
+    }
+
+    /// Removes the serial numbers of [`Self::confirm_peer_read`] from the responses that raft-rs has queued. Must be called
+    /// exactly once before each `Ready` is taken.
+    pub(super) fn restore_peer_contexts(&mut self) {
+        let queued = self.raw.raft.msgs.iter_mut();
+        let responses = queued.filter(|message| message.get_msg_type() == MessageType::MsgReadIndexResp);
+        for context in responses.flat_map(|response| &mut response.entries) {
+            context
+                .data
+                .truncate(context.data.len().saturating_sub(size_of::<u64>()));
+        }
     }
 
     /// Returns `true` if a follower's request allows a lease read and this leader holds a valid lease.

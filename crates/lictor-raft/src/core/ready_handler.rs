@@ -17,6 +17,7 @@ impl<R: LogReader> Core<R> {
         while self.raw.has_ready() {
             let hold = self.apply_progress.is_paused(&self.config) || self.snapshots.is_installing();
             self.raw.mut_store().apply_paused.set(hold);
+            self.restore_peer_contexts();
             let ready = self.raw.ready();
             self.raw.mut_store().apply_paused.set(false);
             if !self.process_ready(ready, out) {

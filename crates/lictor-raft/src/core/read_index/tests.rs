@@ -2,7 +2,7 @@ use lictor_proto::LogIndex;
 use raft::eraftpb::MessageType;
 
 use crate::core::test_cluster::{TestCluster, config};
-use crate::{Input, ReadId};
+use crate::{Input, PeerMessage, ReadId};
 
 #[test]
 fn lease_read_needs_two_messages_and_falls_back_to_quorum() {
@@ -208,4 +208,53 @@ fn follower_sends_nothing_under_another_id() {
 
     assert_eq!(cluster.network, []);
     cluster.tick_until(|cluster| cluster.node(2).reads.len() == 1);
+}
+
+/// Returns a cluster in which leader 1 was paused and has been replaced, and the two messages that it reads on resuming: a retry of a
+/// request that it has already answered, and a late acknowledgment of the heartbeats for the first attempt.
+fn cluster_with_deposed_leader() -> (TestCluster, [PeerMessage; 2]) {
+    let mut cluster = TestCluster::with_leader(3);
+    let (id, allow_lease) = (ReadId(1), false);
+    cluster.input(2, Input::ReadIndex { id, allow_lease });
+    let retry = cluster.network[0].clone();
+    let is_acknowledgment = |message: &PeerMessage| (message.from.0, message.to.0) == (3, 1);
+    while !cluster.network.back().is_some_and(is_acknowledgment) {
+        assert!(cluster.step());
+    }
+    let acknowledgment = cluster.network.pop_back().unwrap();
+    cluster.settle();
+    assert_eq!(cluster.node(2).reads.len(), 1);
+
+    cluster.node(1).paused = true;
+    cluster.isolated.insert(1);
+    cluster.tick_until(|cluster| cluster.has_lease(2));
+    assert!(cluster.node(1).core.status().is_leader);
+    (cluster, [retry, acknowledgment])
+}
+
+#[test]
+fn late_acknowledgment_of_a_retried_read_confirms_no_later_read() {
+    let (mut cluster, late_messages) = cluster_with_deposed_leader();
+
+    let (id, allow_lease) = (ReadId(1), false);
+    cluster.input(1, Input::ReadIndex { id, allow_lease });
+    for message in late_messages {
+        cluster.input(1, Input::Peer(message));
+    }
+
+    assert_eq!(cluster.node(1).reads, []);
+}
+
+#[test]
+fn late_acknowledgment_of_a_retried_read_renews_no_lease() {
+    let (mut cluster, late_messages) = cluster_with_deposed_leader();
+
+    for _ in 0..config(1, 1).heartbeat_ticks {
+        cluster.input(1, Input::Tick);
+    }
+    for message in late_messages {
+        cluster.input(1, Input::Peer(message));
+    }
+
+    assert_eq!(cluster.check_leases(), Ok(()));
 }
