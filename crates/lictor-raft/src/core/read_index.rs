@@ -98,9 +98,9 @@ impl<R: LogReader> Core<R> {
 
     /// Passes a peer's request to raft-rs, with a serial number appended to its context.
     ///
-    /// raft-rs matches heartbeat responses to requests by context, and a confirmed request confirms all that are queued before it.
-    /// Suppose that a leader answers a request and is then paused and replaced. On resuming, it queues a new read, then a retry of
-    /// the answered request, and then receives a late response to the first attempt's heartbeats. Without the serial number, that
+    /// raft-rs matches heartbeat responses to requests by context, and a confirmed request confirms all earlier ones.
+    /// Suppose that a leader answers a request, and is then paused and replaced. On resuming, it queues a new read and a retry of
+    /// the answered request. Then a late response to the first attempt's heartbeats arrives. Without the serial number, that
     /// response would confirm the retry, and so the new read, which would be stale. It would renew the lease in the same way.
     pub(super) fn confirm_peer_read(&mut self, mut request: Message) {
         self.reads.last_serial += 1;

@@ -210,8 +210,8 @@ fn follower_sends_nothing_under_another_id() {
     cluster.tick_until(|cluster| cluster.node(2).reads.len() == 1);
 }
 
-/// Returns a cluster in which leader 1 was paused and has been replaced, and the two messages that it reads on resuming: a retry of a
-/// request that it has already answered, and a late acknowledgment of the heartbeats for the first attempt.
+/// Returns a cluster in which leader 1 was paused and has been replaced, and the two messages that it reads on resuming. They are
+/// a retry of a request that it has already answered, and a late acknowledgment of the heartbeats for the first attempt.
 fn cluster_with_deposed_leader() -> (TestCluster, [PeerMessage; 2]) {
     let mut cluster = TestCluster::with_leader(3);
     let (id, allow_lease) = (ReadId(1), false);
