@@ -71,6 +71,7 @@ pub const PROFILES: &[Profile] = &[
             &[
                 SLOW_LINKS.at_start(),
                 CRASH.every_ms(5_000),
+                PAUSE.every_ms(2_000),
                 TRANSFER.every_ms(2_000),
             ],
         ],
