@@ -26,7 +26,8 @@ from steps import DEADLINE_SECS, Crash, Failure, expect, require_programs, run, 
 FILE_SYSTEMS = ("ext4", "xfs")
 # A flush takes some milliseconds, so a cut must follow the creation of its file closely.
 FILE_POLL_SECS, CUT_DELAY_MAX_SECS = 0.002, 0.03
-# A server flushes its checkpoint after 12 MiB of log entries, and then keeps as many bytes of them as its state has, or 8 MiB.
+# A server flushes its checkpoint after 12 MiB of log entries. For a follower that lags, the leader then keeps four times as many
+# bytes of them as its state has, or 32 MiB. The writers keep the state at about 6 MiB.
 BYTES_BEYOND_THE_LOG = 64 << 20
 FIRST_FILES = ("LOCK", "FORMAT", "raft", "raft/CURRENT", "state", "state*/CURRENT", "CLUSTER", "WATERMARKS")
 DATA_LOSS_LINE = re.compile(r"corrupt|lost acknowledged|state hash|stale data directory|diverged", re.IGNORECASE)
@@ -91,12 +92,12 @@ class Cluster:
         self.wait(f"{count} more writes are acknowledged", lambda: len(self.ledger.acknowledged) >= goal)
 
     @contextlib.contextmanager
-    def until_new_file(self, server, pattern):
+    def until_new_file(self, server, pattern, ignored_directories=()):
         """Runs the block, and then waits until a random moment just after the server has created a matching file."""
         def files():
             # A directory can vanish during the search.
             with contextlib.suppress(FileNotFoundError):
-                return set(Path(server.data_dir).glob(pattern))
+                return {path for path in Path(server.data_dir).glob(pattern) if path.parent.name not in ignored_directories}
             return set()
         known = files()
         yield
@@ -209,7 +210,9 @@ def cut_during_catch_up(cluster, role):
         goal = sum(sizes) + BYTES_BEYOND_THE_LOG
         wait_until("the log has been compacted", lambda: sum(sizes) >= goal, 3 * DEADLINE_SECS)
         # The follower writes the snapshot to a new checkpoint directory.
-        with cluster.until_new_file(follower, random.choice(("state-*", "state-*/*.sst"))):
+        # An ordinary flush adds files to an old directory, and must not pass for a snapshot.
+        old = {path.name for path in Path(follower.data_dir).glob("state-*")}
+        with cluster.until_new_file(follower, random.choice(("state-*", "state-*/*.sst")), ignored_directories=old):
             follower.start()
         cluster.cut_power(cluster.servers if role == "all" else [follower])
         cluster.start()

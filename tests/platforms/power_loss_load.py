@@ -80,8 +80,9 @@ class Writer:
         key = random.choice(list(self.keys))
         return key, self.keys.pop(key)
 
-    def put(self, client, key, query="", session=None):
-        value = random.randbytes(random.randint(*(LARGE_VALUE_BYTES if random.random() < self.large_share else (1, 500))))
+    def put(self, client, key, query="", session=None, may_be_large=True):
+        is_large = may_be_large and random.random() < self.large_share
+        value = random.randbytes(random.randint(*(LARGE_VALUE_BYTES if is_large else (1, 500))))
         with self.ledger.writing({key: key_state(value, session)}):
             # No other client writes this key, so a refusal means that an earlier write is lost.
             if client.put(f"kv/{key}?{query}", value).body.strip() != b"true":
@@ -114,8 +115,10 @@ class Writer:
         session = client.put("session/create", {"NodeChecks": [], "LockDelay": "0s"}).json()["ID"]
         self.ledger.allowed[session] = {True}
         key, _ = self.take_key()
-        value = self.put(client, key, f"acquire={session}", session)
-        if random.random() >= 0.1:
+        will_end = random.random() >= 0.1
+        # A key that stays locked is never deleted, so large values would make the state grow.
+        value = self.put(client, key, f"acquire={session}", session, may_be_large=will_end)
+        if will_end:
             with self.ledger.writing({session: None, key: key_state(value)}):
                 client.put(f"session/destroy/{session}")
             self.keys[key] = value
