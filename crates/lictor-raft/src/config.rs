@@ -55,7 +55,7 @@ pub struct Config {
     /// How long a deposed leader waits to learn the outcome of its proposals before it reports the outcome as
     /// unknown.
     pub orphan_timeout_ms: u64,
-    /// Maximum number of in-flight ReadIndex requests.
+    /// Maximum number of in-flight ReadIndex requests: those of this member, and those that it has queued as the leader.
     pub max_pending_reads: usize,
     /// Interval at which a ReadIndex request without a response is resent.
     pub read_retry_ms: u64,

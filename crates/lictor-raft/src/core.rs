@@ -24,7 +24,7 @@
 //! * ReadIndex requests with equal contexts are treated as one. Contexts therefore include the Raft ID and
 //!   incarnation: `read_ids_do_not_collide_across_followers_and_restarts`.
 //! * A late heartbeat response confirms any request with its context, and all before it. The leader makes the context of
-//!   each retry unique: `late_acknowledgment_of_a_retried_read_confirms_no_later_read`.
+//!   each peer's request unique: `late_acknowledgment_of_a_retried_read_confirms_no_later_read`.
 //! * A follower's next index can fall below its matched index (raft-rs #555). Replication recovers by itself
 //!   (`stale_rejection_while_probing_does_not_stop_replication`), unless the leader then sends a snapshot:
 //!   `replication_resumes_after_a_snapshot_that_the_follower_does_not_need`.
@@ -500,6 +500,7 @@ impl<R: LogReader> Core<R> {
             MessageType::MsgReadIndex if self.can_respond_under_lease(&message) => {
                 self.respond_under_lease(message, out);
             }
+            MessageType::MsgReadIndex if self.is_read_queue_full() => {}
             MessageType::MsgReadIndex => self.confirm_peer_read(message),
             MessageType::MsgRequestPreVote => {
                 self.withdraw_for_better_rival(&message);

@@ -33,8 +33,8 @@
 //!    `paused_leader_resumes_without_a_lease`.
 //! 7. An idle voter sleeps through ticks, and counts them before it handles a message ([`Core::ticks_until_due`]). Test in
 //!    `lictor-core`: `sleeping_follower_waits_the_full_timeout_after_each_heartbeat`.
-//! 8. Only responses to heartbeats that were sent at or after round n acknowledge it, because raft-rs never queues a context
-//!    again after confirming it ([`Core::confirm_peer_read`]). Test: `late_acknowledgment_of_a_retried_read_renews_no_lease`.
+//! 8. Only responses to heartbeats that were sent at or after round n acknowledge it, because the core never passes raft-rs
+//!    a confirmed context ([`Core::confirm_peer_read`]). Test: `late_acknowledgment_of_a_retried_read_renews_no_lease`.
 
 use std::collections::VecDeque;
 
@@ -137,9 +137,9 @@ impl<R: LogReader> Core<R> {
     /// acknowledgment by a quorum renews the leader lease.
     pub(super) fn send_heartbeats(&mut self) {
         self.lease.ticks = 0;
-        if self.raw.raft.prs().is_singleton() || !self.has_committed_in_term {
+        if self.raw.raft.prs().is_singleton() || !self.has_committed_in_term || self.is_read_queue_full() {
             // raft-rs sends no heartbeats for a sole voter's ReadIndex or before the term's first commit, but
-            // the other members still need them.
+            // the other members still need them. They carry the last queued context, and so can empty a full queue.
             self.raw.ping();
         } else {
             let context = self.lease.begin_round(self.now);

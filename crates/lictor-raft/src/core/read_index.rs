@@ -93,7 +93,22 @@ impl<R: LogReader> Core<R> {
                 sent_at: self.now,
             },
         );
-        self.raw.read_index(self.reads.context(id, allow_lease));
+        self.send_read(id, allow_lease);
+    }
+
+    fn send_read(&mut self, id: ReadId, allow_lease: bool) {
+        if !self.is_read_queue_full() {
+            self.raw.read_index(self.reads.context(id, allow_lease));
+        }
+    }
+
+    /// Returns `true` if this leader must drop further requests, which are then resent.
+    ///
+    /// raft-rs keeps a request until a quorum confirms it or the leader steps down. Neither happens while the quorum
+    /// depends on a follower whose disk stalled before it persisted the term. Such a follower responds to heartbeats, but without
+    /// their context.
+    pub(super) fn is_read_queue_full(&self) -> bool {
+        self.raw.raft.pending_read_count() >= self.config.max_pending_reads
     }
 
     /// Passes a peer's request to raft-rs, with a serial number appended to its context.
@@ -168,6 +183,8 @@ impl<R: LogReader> Core<R> {
         self.resend_reads(|_| true);
     }
 
+    /// A leader's own retries need no serial number. raft-rs ignores a retry while the request is queued, and a confirmed request
+    /// leaves `waiting` before the next input.
     fn resend_reads(&mut self, due: impl Fn(&PendingRead) -> bool) {
         let mut contexts = Vec::new();
         for (&id, read) in &mut self.reads.waiting {
@@ -177,7 +194,7 @@ impl<R: LogReader> Core<R> {
             }
         }
         for (id, allow_lease) in contexts {
-            self.raw.read_index(self.reads.context(id, allow_lease));
+            self.send_read(id, allow_lease);
         }
     }
 }

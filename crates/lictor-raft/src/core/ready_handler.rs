@@ -8,6 +8,10 @@ use super::{Core, PendingWrite};
 use crate::log::raft_rs_storage::from_raft;
 use crate::{HardState, LogEntry, LogReader, LogTask, Output, PeerMessage};
 
+/// The number of unfinished log tasks at which a member starts to drop the responses that would wait for them.
+/// A follower with a stalled disk would otherwise keep such a response for each heartbeat.
+pub(super) const MAX_PENDING_WRITES: usize = 4096;
+
 impl<R: LogReader> Core<R> {
     /// Processes every pending `Ready`.
     ///
@@ -134,7 +138,7 @@ impl<R: LogReader> Core<R> {
             self.raw.on_persist_ready(self.last_ready);
             return;
         }
-        if !must_sync && messages.is_empty() {
+        if !must_sync && (messages.is_empty() || self.pending_writes.len() >= MAX_PENDING_WRITES) {
             return;
         }
         let new_hard_state = (must_sync && hard_state != self.written_hard_state).then_some(hard_state);

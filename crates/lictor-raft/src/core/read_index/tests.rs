@@ -1,8 +1,9 @@
 use lictor_proto::LogIndex;
 use raft::eraftpb::MessageType;
 
+use crate::core::ready_handler::MAX_PENDING_WRITES;
 use crate::core::test_cluster::{TestCluster, config};
-use crate::{Input, PeerMessage, ReadId};
+use crate::{Config, Input, PeerMessage, ReadId};
 
 #[test]
 fn lease_read_needs_two_messages_and_falls_back_to_quorum() {
@@ -257,4 +258,39 @@ fn late_acknowledgment_of_a_retried_read_renews_no_lease() {
     }
 
     assert_eq!(cluster.check_leases(), Ok(()));
+}
+
+/// Member 2 cannot persist the leader's term, and member 3 is gone. The responses of member 2 keep the leader in office, but
+/// confirm no read.
+#[test]
+fn queues_stay_bounded_while_a_leader_can_confirm_no_read() {
+    const LIMIT: usize = 8;
+    let mut cluster = TestCluster::with_settings(3, |id, incarnation| Config {
+        max_pending_reads: LIMIT,
+        ..config(id, incarnation)
+    });
+    cluster.node(2).stall_disk = true;
+    cluster.tick_until(|cluster| cluster.has_lease(1));
+    cluster.isolated.insert(3);
+    let read = |cluster: &mut TestCluster, number| {
+        let (id, allow_lease) = (ReadId(number), false);
+        for member in [1, 2] {
+            cluster.input(member, Input::ReadIndex { id, allow_lease });
+        }
+    };
+
+    for number in 0..MAX_PENDING_WRITES as u64 {
+        read(&mut cluster, number);
+        cluster.ticks(3);
+    }
+
+    assert_eq!(cluster.leader(), Some(1));
+    assert_eq!(cluster.node(1).core.raw.raft.pending_read_count(), LIMIT);
+    assert_eq!(cluster.node(2).core.pending_writes.len(), MAX_PENDING_WRITES);
+    assert_eq!((cluster.node(1).reads.len(), cluster.node(2).reads.len()), (0, 0));
+
+    cluster.node(2).stall_disk = false;
+    cluster.tick_until(|cluster| {
+        cluster.has_lease(1) && [1, 2].iter().all(|&id| cluster.node(id).reads.len() == LIMIT)
+    });
 }
