@@ -1,16 +1,16 @@
 //! The confirmation before replication destroys objects, promotion, and the security of the link.
 
 use anyhow::{Context as _, Result, ensure};
-use lictor_tests::{Cli, Response, Server, run_binary, wait_until, wipe_data_dir};
+use lictor_tests::{Cli, Federation, Response, Server, run_binary, wait_until, wipe_data_dir};
 use serde_json::{Value, json};
 
 use super::{
     MANAGEMENT, NOT_REPLICATED, admin, await_cause, await_replication, await_write, create_token, grant,
     launch_secondary, primary_hcl, replicated, restart, secondary_hcl, send, start, write_key,
 };
-use crate::TIMEOUT;
 use crate::datacenters::{expect, on_loopback};
 use crate::mutual_tls::TestCa;
+use crate::{TIMEOUT, without_election};
 
 const KEY: &str = "encrypt = \"pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=\"";
 
@@ -186,31 +186,46 @@ fn promoted_secondary_keeps_all_tokens_and_serves_the_other_secondaries() -> Res
 
 #[test]
 fn server_without_the_setting_cannot_write_global_objects_under_a_secondary_leader() -> Result<()> {
-    replicated(&[1, 3], |federation| {
-        let follower = federation
-            .cluster(2)
-            .others(federation.cluster(2).await_leader(&[0, 1, 2])?)[0];
-        restart(
-            federation.server_mut(2, follower),
-            r#"primary_datacenter = "dc2""#,
-        )?;
-        federation.server_mut(2, follower).await_ready()?;
-        let token = grant(federation.server(1, 0), "app")?;
-        let stray = federation.server(2, follower);
-        await_replication(federation.server(1, 0), stray)?;
-
-        for line in [
-            "PUT /v1/acl/token".to_owned(),
-            format!("DELETE /v1/acl/token/{}", token.accessor),
-        ] {
-            expect(
-                &send(stray, MANAGEMENT, &line, &json!({}))?,
-                500,
-                "only in the primary datacenter dc1",
-            )?;
-        }
-        Ok(())
+    without_election(|_| {
+        let mut has_kept_leader = false;
+        replicated(&[1, 3], |federation| {
+            has_kept_leader = write_global_objects_at_a_misconfigured_follower(federation)?;
+            Ok(())
+        })?;
+        Ok(has_kept_leader)
     })
+}
+
+/// Returns whether another server led throughout, in which case it also checks that the writes were refused. Only the
+/// leader's setting counts, so the writes succeed if a slow disk moves the leadership to the misconfigured server.
+fn write_global_objects_at_a_misconfigured_follower(federation: &mut Federation) -> Result<bool> {
+    let token = grant(federation.server(1, 0), "app")?;
+    let leader = federation.cluster(2).await_leader(&[0, 1, 2])?;
+    let follower = federation.cluster(2).others(leader)[0];
+    await_replication(federation.server(1, 0), federation.server(2, follower))?;
+    restart(
+        federation.server_mut(2, follower),
+        r#"primary_datacenter = "dc2""#,
+    )?;
+    federation.server_mut(2, follower).await_ready()?;
+
+    let (cluster, stray) = (federation.cluster(2), federation.server(2, follower));
+    let term =
+        || admin(stray, "GET /v1/agent/self", &Value::Null).map(|info| info["Stats"]["raft"]["term"].clone());
+    let first_term = term()?;
+    let is_follower = cluster.await_leader(&[0, 1, 2])? != follower;
+    let deletion = format!("DELETE /v1/acl/token/{}", token.accessor);
+    let responses = [
+        send(stray, MANAGEMENT, "PUT /v1/acl/token", &json!({}))?,
+        send(stray, MANAGEMENT, &deletion, &json!({}))?,
+    ];
+    if !is_follower || term()? != first_term {
+        return Ok(false);
+    }
+    for response in &responses {
+        expect(response, 500, "only in the primary datacenter dc1")?;
+    }
+    Ok(true)
 }
 
 #[test]
