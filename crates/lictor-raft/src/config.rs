@@ -37,7 +37,8 @@ pub struct Config {
     pub max_append_bytes: u64,
     /// Maximum number of in-flight append messages per follower.
     pub max_inflight_messages: usize,
-    /// Maximum total size of uncommitted entries. Proposals beyond this limit are rejected.
+    /// Maximum total size of uncommitted entries. Proposals beyond this limit are rejected. A follower
+    /// drops appends while this much waits for its disk.
     pub max_uncommitted_bytes: u64,
     /// Maximum total size of the entries in one [`crate::Output::Apply`].
     pub max_apply_bytes: u64,

@@ -487,7 +487,11 @@ impl<R: LogReader> Core<R> {
             MessageType::MsgReadIndex | MessageType::MsgTransferLeader => !self.is_leader(),
             MessageType::MsgTimeoutNow => self.forms_quorum_alone() || !self.may_campaign(),
             // The leader resends a dropped append, as if it had been lost.
-            MessageType::MsgAppend => self.snapshots.is_installing() || !self.trim_to_budget(&mut message),
+            MessageType::MsgAppend => {
+                self.snapshots.is_installing()
+                    || self.is_write_queue_full()
+                    || !self.trim_to_budget(&mut message)
+            }
             _ => false,
         } || self.is_late_response(&message);
         if drop {

@@ -132,12 +132,11 @@ impl<R: LogReader> Core<R> {
     /// does, because reads and session renewals depend on it. The entries before the no-op are not exempt, because
     /// their size is unbounded.
     pub(super) fn has_space_for(&self, bytes: usize) -> bool {
-        let pending: usize = self.pending_writes.iter().map(|write| write.bytes).sum();
         // The budget covers two copies of each entry. Committed entries still need their second, in the checkpoint.
         // Uncommitted ones do not count, because committing them may take further entries.
         let committed = LogIndex(self.raw.raft.raft_log.committed);
         let unflushed = self.log_size.bytes_between(self.flushed, committed);
-        bytes == 0 || (pending + bytes) as u64 + unflushed / 2 <= self.disk.append_bytes
+        bytes == 0 || self.pending_write_bytes() + bytes as u64 + unflushed / 2 <= self.disk.append_bytes
     }
 
     /// Removes the entries of `append` that exceed the budget, because the leader would otherwise resend the

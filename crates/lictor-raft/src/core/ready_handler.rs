@@ -164,6 +164,20 @@ impl<R: LogReader> Core<R> {
         }));
     }
 
+    /// Returns the total size of the payloads that the log thread has not persisted yet.
+    pub(super) fn pending_write_bytes(&self) -> u64 {
+        self.pending_writes.iter().map(|write| write.bytes as u64).sum()
+    }
+
+    /// Returns `true` if the log thread is so far behind that this member must take no more entries from the leader.
+    ///
+    /// Each heartbeat response makes raft-rs send another append, even if its window of in-flight appends is full. A follower
+    /// with a stalled disk would therefore keep all of the cluster's writes in memory.
+    pub(super) fn is_write_queue_full(&self) -> bool {
+        self.pending_writes.len() >= MAX_PENDING_WRITES
+            || self.pending_write_bytes() >= self.config.max_uncommitted_bytes
+    }
+
     pub(super) fn on_persisted(&mut self, number: ReadyNo) {
         self.persisted_at = self.now;
         while self

@@ -1,8 +1,8 @@
 use lictor_proto::RaftId;
 
 use super::*;
-use crate::Input;
-use crate::core::test_cluster::TestCluster;
+use crate::core::test_cluster::{TestCluster, config};
+use crate::{Config, Input, Proposal, ProposalId};
 
 fn measure(cluster: &mut TestCluster, id: u64, status: DiskStatus) {
     let budget = match status {
@@ -193,4 +193,36 @@ fn follower_that_needs_a_snapshot_is_not_preferred_for_its_disk() {
         cluster.ticks(1);
         assert_ne!(cluster.node(1).core.best_successor(), Some(RaftId(3)));
     }
+}
+
+#[test]
+fn follower_with_a_stalled_disk_buffers_few_entries_and_catches_up_later() {
+    const LIMIT: u64 = 64 << 10;
+    const ENTRY_BYTES: usize = 4 << 10;
+    let mut cluster = TestCluster::with_settings(3, |id, incarnation| Config {
+        max_uncommitted_bytes: LIMIT,
+        max_append_bytes: ENTRY_BYTES as u64,
+        max_retained_entries: 1000,
+        ..config(id, incarnation)
+    });
+    cluster.tick_until(|cluster| cluster.has_lease(1));
+    cluster.node(3).stall_disk = true;
+
+    for id in (0..200).map(ProposalId) {
+        let data = vec![b'x'; ENTRY_BYTES];
+        cluster.input(1, Input::Propose(vec![Proposal { id, data }]));
+        cluster.ticks(3);
+    }
+
+    let commit = cluster.node(1).core.status().commit;
+    assert!(commit.0 > 200, "the others should keep committing");
+    let buffered = cluster.node(3).core.pending_write_bytes();
+    assert!(
+        buffered <= LIMIT + ENTRY_BYTES as u64,
+        "the follower holds {buffered} bytes"
+    );
+
+    cluster.node(3).stall_disk = false;
+    cluster.tick_until(|cluster| cluster.node(3).core.status().commit >= commit);
+    assert_eq!(cluster.leader(), Some(1));
 }
