@@ -36,8 +36,8 @@ pub const RPC_HOLD_TIMEOUT: Duration = Duration::from_secs(7);
 pub(crate) const LEADER_RETRY_DELAY: Duration = Duration::from_millis(25);
 /// Interval at which a server with a blocked apply stage gives up any leadership that it has won.
 const AVOID_LEADERSHIP_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of events queued for the Raft thread. Further Raft messages are dropped, and Raft
-/// retransmits them.
+/// Maximum number of events queued for the Raft thread. Further Raft messages and commit hints are
+/// dropped, and Raft retransmits what it needs.
 pub(crate) const INBOX_MAX: usize = 16 * 1024;
 
 tokio::task_local! {
@@ -240,7 +240,10 @@ impl Replica {
     /// committed, so this reports the commit to Raft instead of waiting for the leader's next message.
     pub(crate) async fn catch_up_to_committed(&self, entry: LogPosition, deadline: Instant) -> bool {
         if self.raft_status.commit_index() < entry.index {
-            self.notify(Input::Committed(entry));
+            // A stalled Raft thread would otherwise get one more event for each forwarded write.
+            let _ = self
+                .inbox
+                .push_if_below(INBOX_MAX, Input::Committed(entry).into());
         }
         self.catch_up(entry.index, deadline).await
     }
@@ -329,6 +332,23 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
+
+    #[tokio::test]
+    async fn commit_hints_do_not_accumulate_while_the_raft_thread_is_stalled() {
+        let replica = Replica::for_test();
+        let entry = LogPosition {
+            index: LogIndex(1),
+            ..LogPosition::ZERO
+        };
+        let deadline = Instant::now() + RPC_HOLD_TIMEOUT;
+
+        for _ in 0..2 * INBOX_MAX {
+            let waiting = replica.catch_up_to_committed(entry, deadline);
+            assert_eq!(waiting.now_or_never(), None);
+        }
+
+        assert_eq!(replica.inbox.depth().0, INBOX_MAX);
+    }
 
     #[test]
     fn waiting_for_another_leader_does_not_deadlock_with_a_change_of_role() {

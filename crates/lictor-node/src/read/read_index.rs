@@ -30,10 +30,18 @@ impl ReadIndexWaiters {
     pub(crate) fn enqueue(&self, policy: ReadPolicy) -> (oneshot::Receiver<Option<LogIndex>>, bool) {
         let (sender, receiver) = oneshot::channel();
         let mut batches = self.0.lock();
-        if !batches.is_closed {
-            batches.queued[policy as usize].push(sender);
+        if batches.is_closed {
+            return (receiver, false);
         }
-        (receiver, batches.queued[policy as usize].len() == 1)
+        let readers = &mut batches.queued[policy as usize];
+        let is_first = readers.is_empty();
+        // While the Raft thread is stalled, no request starts, and the reads that time out would accumulate.
+        if readers.len() == readers.capacity() {
+            readers.retain(|reader| !reader.is_closed());
+            readers.reserve(readers.len());
+        }
+        readers.push(sender);
+        (receiver, is_first)
     }
 
     /// Returns the number of reads waiting for the next ReadIndex request.
@@ -90,5 +98,20 @@ mod tests {
         for left in [leased, later, too_late] {
             assert!(left.0.await.is_err());
         }
+    }
+
+    #[test]
+    fn cancelled_reads_do_not_accumulate_while_the_raft_thread_is_stalled() {
+        let waiters = ReadIndexWaiters::default();
+        drop(waiters.enqueue(ReadPolicy::ReadIndex));
+        let (mut waiting, _) = waiters.enqueue(ReadPolicy::ReadIndex);
+
+        let wake_ups = (0..10_000).filter(|_| waiters.enqueue(ReadPolicy::ReadIndex).1);
+
+        assert_eq!(wake_ups.count(), 0);
+        assert!(waiters.queued() < 100, "{} reads are queued", waiters.queued());
+        waiters.start(ReadId(1), ReadPolicy::ReadIndex);
+        waiters.finish(ReadId(1), Some(LogIndex(7)));
+        assert_eq!(waiting.try_recv(), Ok(Some(LogIndex(7))));
     }
 }
