@@ -66,6 +66,9 @@ pub(super) const RIVAL_ELECTION: FaultKind = FaultKind::new("rival election", |w
     let Some([leader, challenger, voter]) = world.leader_and_two_followers(random) else {
         return Ok(());
     };
+    if world.now < world.quiet_until {
+        return Ok(());
+    }
     world.trace(|| format!("provoking server {challenger} to campaign against leader {leader}"));
     let after = 500_000 + random.below(600_000);
     world.quiet_until = world.now + 2 * after;

@@ -83,6 +83,7 @@ pub const PROFILES: &[Profile] = &[
             BACKGROUND,
             &[
                 LATE_ELECTION.every_ms(1_000).without_warm_up(),
+                RIVAL_ELECTION.every_ms(1_000).without_warm_up(),
                 LOST_TRANSFER.every_ms(4_000).in_percent_of_runs(50),
                 RECONNECT.every_ms(5_000),
             ],
