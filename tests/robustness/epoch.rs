@@ -14,6 +14,7 @@ use lictor_sim::invariants::linearizability::Action;
 use lictor_tests::{Client, Response};
 use serde_json::{Value, json};
 
+use crate::guards::Reservation;
 use crate::history::{ENDPOINTS, History, Key, MS, REMOTE, Read, Row, SECOND, SERVERS, Time, View, all_keys};
 use crate::lock_commands::Locks;
 use crate::remote::in_dc1;
@@ -41,6 +42,7 @@ pub(crate) struct Epoch {
     /// connections. The test's health probes cannot measure that delay, because they use another connection than the watchers.
     pub(crate) delayed_until: [AtomicU64; ENDPOINTS.end],
     pub(crate) locks: Locks,
+    pub(crate) guard_reservation: Reservation,
     pub(crate) stop_clients: AtomicBool,
     pub(crate) stop_probes: AtomicBool,
     started: Instant,
@@ -60,6 +62,7 @@ impl Epoch {
             suspend_watchers: AtomicBool::new(false),
             delayed_until: Default::default(),
             locks: Locks::default(),
+            guard_reservation: Reservation::default(),
             stop_clients: AtomicBool::new(false),
             stop_probes: AtomicBool::new(false),
             started: Instant::now(),

@@ -32,7 +32,8 @@ pub(crate) enum Fault {
     KillAgent,
     PauseServer,
     PauseAgent,
-    /// Separates a server from the other servers, and sometimes from the client agents and `dc2`.
+    /// Separates a server from the other servers, and sometimes from the client agents and `dc2`. A client that uses only
+    /// that server holds the guard.
     IsolateServer,
     /// Separates a client agent from the leader, but not from the followers.
     CutAgentFromLeader,
@@ -151,15 +152,7 @@ impl Injector<'_> {
             Fault::KillAgent => self.while_killed(&[agent], hold),
             Fault::PauseServer => self.pause(server, SECOND + short),
             Fault::PauseAgent => self.pause(agent, short),
-            Fault::IsolateServer => {
-                let peers = if self.rng.below(2) == 0 {
-                    SERVERS
-                } else {
-                    ENDPOINTS
-                };
-                let links = links_between(server..server + 1, &peers);
-                self.while_dropping(&links, |this| this.cut_off(vec![server], false))
-            }
+            Fault::IsolateServer => self.isolate(server),
             Fault::CutAgentFromLeader => self.cut_agent_from(leader, SECOND + short),
             Fault::DropLinks => {
                 let all = ENDPOINTS.flat_map(|from| SERVERS.map(move |to| (from, to)));
@@ -190,13 +183,26 @@ impl Injector<'_> {
             | Fault::CutOriginServer
             | Fault::KillOriginServer => self.disturb_dc2(fault, short),
         };
-        if matches!(
-            fault,
-            Fault::KillServer | Fault::PauseServer | Fault::IsolateServer
-        ) {
+        if matches!(fault, Fault::KillServer | Fault::PauseServer) {
             self.record_single_fault(vec![server], start);
         }
         result
+    }
+
+    fn isolate(&mut self, server: usize) -> Result<()> {
+        let peers = if self.rng.below(2) == 0 {
+            SERVERS
+        } else {
+            ENDPOINTS
+        };
+        let links = links_between(server..server + 1, &peers);
+        let reservation = &self.epoch.guard_reservation;
+        reservation.while_held_through(server, RECOVERY_TIMEOUT, || {
+            let start = self.epoch.now();
+            self.while_dropping(&links, |this| this.cut_off(vec![server], false))?;
+            self.record_single_fault(vec![server], start);
+            Ok(())
+        })
     }
 
     /// Drops the packets between the leader and an agent, if possible one that is using the direct path. No request may fail.

@@ -1,29 +1,82 @@
 //! Competes for one lock with `lictor-client`, and writes to a fenced resource while it holds the guard.
 //!
 //! The sessions have no lock-delay, so only the guards' own deadlines keep two holders apart. One client is paused at times,
-//! and then writes without looking at its guard.
+//! and then writes without looking at its guard. Before a server is isolated, the lock goes to the client that depends on it.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use lictor_client::{Client, EndpointOptions, Guard, Lock, LockOptions, SessionOptions};
-use lictor_tests::Rng;
+use lictor_tests::{Rng, wait_until};
 use tokio::time::sleep;
 
 use crate::epoch::Epoch;
 use crate::history::{AGENTS, History, MS, SECOND, SERVERS, SESSION_TTL, Time};
 
 /// The endpoints of each client, and whether it is paused at times. A client with one endpoint cannot fail over.
-pub(crate) const CLIENTS: [(Range<usize>, bool); 5] = [
+pub(crate) const CLIENTS: [(Range<usize>, bool); 6] = [
     (SERVERS, false),
     (AGENTS, false),
     (0..1, false),
     (1..2, false),
+    (2..3, false),
     (SERVERS, true),
 ];
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Lets the fault injector choose the holder. Without that, most partitions would find the lock with a client that they do
+/// not affect, and a guard that reports its loss too late would go unnoticed.
+#[derive(Debug, Default)]
+pub(crate) struct Reservation(Mutex<Turn>);
+
+/// Whose turn it is to hold the lock. A client is named by its endpoints.
+#[derive(Debug, Default, Clone, PartialEq)]
+enum Turn {
+    #[default]
+    Anyone,
+    /// The other clients do not compete.
+    Awaited(Range<usize>),
+    /// The others compete again, and this client works until its guard reports a loss.
+    Taken(Range<usize>),
+}
+
+impl Reservation {
+    /// Waits until the client of `server` holds the lock, and calls `during`. That client does not finish its work meanwhile.
+    pub(crate) fn while_held_through(
+        &self,
+        server: usize,
+        timeout: Duration,
+        during: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        *self.turn() = Turn::Awaited(server..server + 1);
+        let result = wait_until("the server's client to hold the guard", timeout, || {
+            Ok(matches!(*self.turn(), Turn::Taken(_)).then_some(()))
+        })
+        .and_then(|()| during());
+        *self.turn() = Turn::Anyone;
+        result
+    }
+
+    fn may_compete(&self, client: &Range<usize>) -> bool {
+        !matches!(&*self.turn(), Turn::Awaited(awaited) if awaited != client)
+    }
+
+    /// Returns whether a holder must keep working. If it is the awaited client, this also takes its turn.
+    fn must_keep(&self, holder: &Range<usize>) -> bool {
+        let mut turn = self.turn();
+        if *turn == Turn::Awaited(holder.clone()) {
+            *turn = Turn::Taken(holder.clone());
+        }
+        *turn == Turn::Taken(holder.clone())
+    }
+
+    fn turn(&self) -> MutexGuard<'_, Turn> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 /// One acquisition of the lock.
 #[derive(Debug, Clone)]
@@ -60,12 +113,8 @@ impl History {
 
 /// Takes the lock again and again, until the clients must stop.
 pub(crate) fn run(epoch: &Epoch, (endpoints, pauses): (Range<usize>, bool), rng: Rng) {
-    let addresses: Vec<_> = epoch.endpoints[endpoints]
-        .iter()
-        .map(ToString::to_string)
-        .collect();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let result = runtime.map(|runtime| runtime.block_on(contend(epoch, addresses.join(","), pauses, rng)));
+    let result = runtime.map(|runtime| runtime.block_on(contend(epoch, endpoints, pauses, rng)));
     if let Err(error) = result.unwrap_or_else(|error| Err(error.into())) {
         epoch
             .history()
@@ -74,9 +123,13 @@ pub(crate) fn run(epoch: &Epoch, (endpoints, pauses): (Range<usize>, bool), rng:
     }
 }
 
-async fn contend(epoch: &Epoch, addresses: String, pauses: bool, mut rng: Rng) -> Result<()> {
+async fn contend(epoch: &Epoch, endpoints: Range<usize>, pauses: bool, mut rng: Rng) -> Result<()> {
+    let addresses: Vec<_> = epoch.endpoints[endpoints.clone()]
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     let client = Client::with_options(&EndpointOptions {
-        http_addr: Some(addresses),
+        http_addr: Some(addresses.join(",")),
         ..EndpointOptions::default()
     })?;
     let session = SessionOptions {
@@ -91,16 +144,19 @@ async fn contend(epoch: &Epoch, addresses: String, pauses: bool, mut rng: Rng) -
     while !epoch.stop_clients.load(Ordering::Relaxed) {
         let requested = epoch.now();
         // Ignore errors, which the injected faults cause. The next iteration starts again with a new session.
-        if let Ok(Some(guard)) = lock
-            .try_acquire(Duration::from_micros(rng.below(3 * SECOND)))
-            .await
+        if epoch.guard_reservation.may_compete(&endpoints)
+            && let Ok(Some(guard)) = lock
+                .try_acquire(Duration::from_micros(rng.below(3 * SECOND)))
+                .await
         {
             let duration = Duration::from_micros(rng.below(if pauses { SECOND } else { 4 * SECOND }));
             // The work does not finish while the cluster is unreachable. A client that is cut off thus stops only if
             // its guard reports the loss, which is what this test checks.
             let finished = async {
                 sleep(duration).await;
-                while client.get("guard-probe").await.is_err() && !epoch.stop_clients.load(Ordering::Relaxed)
+                while (epoch.guard_reservation.must_keep(&endpoints)
+                    || client.get("guard-probe").await.is_err())
+                    && !epoch.stop_clients.load(Ordering::Relaxed)
                 {
                     sleep(WRITE_INTERVAL).await;
                 }
