@@ -296,16 +296,21 @@ fn remote_read_waits_for_a_leader_only_once_although_its_agent_changes_servers()
         }
         let first = upstream(federation.cluster(1), &agent)?;
 
-        let read = Pending::send(&agent, "GET", "/v1/kv/a?consistent&dc=dc2");
+        let reads = ["", "&index=1000000&wait=10m"].map(|blocking| {
+            let read = Pending::send(&agent, "GET", &format!("/v1/kv/a?consistent&dc=dc2{blocking}"));
+            (blocking, read)
+        });
         std::thread::sleep(CHANGE_AFTER);
         federation.server_mut(1, first).kill()?;
 
-        let (response, took) = read.join()?;
-        expect(&response, 500, "No cluster leader")?;
-        ensure!(
-            (HOLD..HOLD + CHANGE_AFTER * 4 / 5).contains(&took),
-            "the read took {took:?}"
-        );
+        for (blocking, read) in reads {
+            let (response, took) = read.join()?;
+            expect(&response, 500, "No cluster leader")?;
+            ensure!(
+                (HOLD..HOLD + CHANGE_AFTER * 4 / 5).contains(&took),
+                "the read with {blocking:?} took {took:?}"
+            );
+        }
         Ok(())
     })
 }

@@ -437,6 +437,10 @@ impl RequestContext {
             .ok()
             .filter(|options| options.cursor.index > 0);
         let timeout = self.time_until_deadline(blocking.map_or(Duration::ZERO, |options| options.wait));
+        // A blocking query may be sent again in the middle of an outage, because its agent has changed servers. It then fails
+        // together with the queries that were already waiting here. An agent in another datacenter cannot enforce that itself.
+        let hold = self.time_until_deadline(Duration::ZERO);
+        let timeout = timeout.min(hold.max(self.api.time_until_leader_lost()));
         tokio::time::timeout(timeout, read)
             .await
             .unwrap_or(Err(ReadError::NoLeader))
