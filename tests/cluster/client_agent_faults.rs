@@ -34,7 +34,7 @@ impl Pending {
     }
 
     /// Checks the status of the response, and that it took between `from` and `to` seconds.
-    fn expect_within(self, status: u16, from: f64, to: f64) -> Result<Response> {
+    pub(crate) fn expect_within(self, status: u16, from: f64, to: f64) -> Result<Response> {
         let (response, took) = self.join()?;
         ensure!(
             response.status == status && (from..to).contains(&took.as_secs_f64()),

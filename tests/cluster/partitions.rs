@@ -1,11 +1,12 @@
 //! Network partitions. Each server runs in its own network namespace, and a router namespace between them
 //! drops selected traffic.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use lictor_tests::{Client, Cluster, Load, Network, skip};
 
+use crate::client_agent_faults::{Pending, upstream};
 use crate::{FAST_PROMOTION_HCL, ensure_no_failed_writes, verify_histories, without_election};
 
 pub(crate) fn with_network(test: impl FnOnce(&Network, &mut Cluster) -> Result<()>) -> Result<()> {
@@ -133,4 +134,38 @@ fn partition_follower(network: &Network, cluster: &Cluster, load: &str) -> Resul
         ensure_no_failed_writes(&histories, "while a follower was partitioned")?;
     }
     Ok(term_unchanged)
+}
+
+/// An agent whose server fails may first choose one that has long been cut off. That server must not end the agent's watches,
+/// because the agent can still find a leader in time.
+#[test]
+#[ignore = "needs root to create network namespaces"]
+fn blocking_query_that_moves_to_a_partitioned_server_keeps_waiting() -> Result<()> {
+    with_network(|network, cluster| {
+        let agent = cluster.start_client_agent("web-1")?;
+        let query = Pending::send(&agent, "GET", "/v1/kv/k?index=1000000&wait=10m");
+        let in_use = [cluster.await_leader(&[0, 1, 2])?, upstream(cluster, &agent)?];
+        let cut_off = (0..3).find(|number| !in_use.contains(number));
+        let cut_off = cut_off.context("no server is unused")?;
+        let others = cluster.others(cut_off);
+        partition(network, "add", Direction::Both, cut_off, &others)?;
+        // This read fails only when the server has been without a leader for as long as it holds a request.
+        Pending::send(cluster.server(cut_off), "GET", "/v1/kv/k?consistent").expect_within(500, 6.9, 40.0)?;
+
+        let first = upstream(cluster, &agent)?;
+        for &number in others.iter().filter(|&&number| number != first) {
+            cluster.server(number).pause()?;
+        }
+        let failed = Instant::now();
+        cluster.server_mut(first).kill()?;
+
+        let (response, _) = query.join()?;
+        let took = failed.elapsed();
+        ensure!(
+            response.status == 500 && took > Duration::from_secs(4),
+            "status {} after {took:?}",
+            response.status
+        );
+        Ok(())
+    })
 }
