@@ -17,6 +17,7 @@ mod first_datacenter;
 
 use std::collections::BTreeSet;
 use std::fs::DirBuilder;
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -134,19 +135,21 @@ fn load(configuration: String) -> Result<RuntimeConfig, CommandError> {
 /// Writes new files into the output directory. After a failure, such as a full disk, it removes them, because a partial bundle
 /// would block a second attempt.
 fn write_files(out: &Path, files: &[PlannedFile]) -> CommandResult {
-    let paths = files.iter().map(|(name, ..)| out.join(name));
-    let new_paths: Vec<_> = paths
-        .filter(|path| !path.is_symlink() && !path.exists())
-        .collect();
+    let mut new_paths = Vec::new();
     let result = files.iter().try_for_each(|(name, text, mode)| {
         let path = out.join(name);
         let dir = path.parent().unwrap_or(out);
         let created = DirBuilder::new().mode(0o700).recursive(true).create(dir);
         created.map_err(|error| write_error(dir, &error))?;
-        create_new_file(&path, text, *mode).map_err(|error| write_error(&path, &error))
+        let written = create_new_file(&path, text, *mode);
+        // A concurrent run may have chosen the same name and written the file first. That file must stay.
+        if written.as_ref().err().map(std::io::Error::kind) != Some(ErrorKind::AlreadyExists) {
+            new_paths.push(path.clone());
+        }
+        written.map_err(|error| write_error(&path, &error))
     });
     for path in new_paths.iter().rev().filter(|_| result.is_err()) {
-        // Some of the files were never created, and a directory that has other files must stay.
+        // The last file may not have been created, and a directory that has other files must stay.
         let _ = std::fs::remove_file(path);
         let _ = std::fs::remove_dir(path.parent().unwrap_or(out));
     }
