@@ -94,6 +94,8 @@ fn bundles_replace_an_unused_server_and_serve_dns_after_a_restart() -> Result<()
         host.shell.run(&format!(
             "lictor services register {at_client} -name=db -address=10.0.0.5"
         ))?;
+        let harmless = "enable_agent_tls_for_checks = true\nauto_encrypt { allow_tls = true }\n";
+        fs::write("/etc/lictor/extra.hcl", harmless)?;
         let again = host.shell.run("lictor install cluster/server-1")?;
 
         ensure!(again.contains("Keeping the data") && !Path::new("/var/lib/lictor/replaced-2").exists());
@@ -211,6 +213,8 @@ fn bundle_does_not_restore_a_token_that_may_have_been_revoked() -> Result<()> {
         for change in [
             "sed -i 's/initial_management = .*/initial_management = \"another-secret\"/' /etc/lictor/lictor.hcl",
             "sed -i /initial_management/d /etc/lictor/lictor.hcl",
+            // During a rotation, the host trusts a second CA.
+            "lictor tls ca create; cat consul-agent-ca.pem >>/etc/lictor/ca.pem",
             &purge,
         ] {
             host.shell.run(change)?;
@@ -270,6 +274,10 @@ fn unusable_bundles_change_nothing() -> Result<()> {
             (
                 "echo 'tls { internal_rpc { verify_incoming = false } }' >/etc/lictor/server.hcl",
                 "overrides its setting tls.internal_rpc",
+            ),
+            (
+                "echo 'domain = \"example\"' >/etc/lictor/server.hcl",
+                "overrides its setting domain",
             ),
             (
                 "rm /etc/lictor/server.hcl; echo 'nope = 1' >>/etc/lictor/lictor.hcl",

@@ -102,8 +102,8 @@ impl Bundle {
     /// Fails if the bundle has a management token that the operator may have revoked. The server would create that token again
     /// when it next became the leader.
     ///
-    /// The operator has then removed or replaced the token in the `installed` configuration of the same member. After a purge of
-    /// the package, only the secured data remains, and nothing shows whether the token was revoked.
+    /// The operator has then removed or replaced the token in the `installed` configuration of the same member or the same data.
+    /// After a purge of the package, only the secured data remains, and nothing shows whether the token was revoked.
     pub(super) fn check_revives_no_token(
         &self,
         installed: Option<&RuntimeConfig>,
@@ -113,11 +113,15 @@ impl Bundle {
             let token = config.acl.as_ref().map(|acl| acl.initial_management.clone());
             token.filter(|token| !token.is_empty())
         };
+        let keeps_secured_data = data == ExistingData::Keep && was_secured(&self.data_dir);
         let may_be_revoked = match installed
             .filter(|installed| installed.peer_tls.ca_file.is_some() || installed.encrypt.is_some())
         {
-            Some(installed) => self.is_same_member(installed) && token(installed) != token(&self.config),
-            None => data == ExistingData::Keep && was_secured(&self.data_dir),
+            Some(installed) => {
+                (keeps_secured_data || self.is_same_member(installed))
+                    && token(installed) != token(&self.config)
+            }
+            None => keeps_secured_data,
         };
         if may_be_revoked && token(&self.config).is_some() {
             return Err(format!(
@@ -178,6 +182,15 @@ fn load_config(
 fn overridden_setting(own: &RuntimeConfig, merged: &RuntimeConfig) -> Option<&'static str> {
     let default_policy = |config: &RuntimeConfig| config.acl.as_ref().map(|acl| acl.default_allow);
     let bootstrap = |config: &RuntimeConfig| (config.bootstrap, config.bootstrap_expect);
+    let verifies = |config: &RuntimeConfig| {
+        let tls = &config.peer_tls.policy;
+        (
+            tls.verify_incoming,
+            tls.verify_outgoing,
+            tls.verify_server_hostname,
+        )
+    };
+    let server_name = |config: &RuntimeConfig| config.peer_tls.policy.server_name.clone();
     let differences = [
         ("server", own.server != merged.server),
         ("bootstrap_expect", bootstrap(own) != bootstrap(merged)),
@@ -186,7 +199,8 @@ fn overridden_setting(own: &RuntimeConfig, merged: &RuntimeConfig) -> Option<&'s
         ("bind_addr", own.bind_addr != merged.bind_addr),
         ("acl", default_policy(own) != default_policy(merged)),
         ("encrypt", own.encrypt != merged.encrypt),
-        ("tls.internal_rpc", own.peer_tls.policy != merged.peer_tls.policy),
+        ("tls.internal_rpc", verifies(own) != verifies(merged)),
+        ("domain", server_name(own) != server_name(merged)),
         ("ca_file", own.peer_tls.ca_file != merged.peer_tls.ca_file),
     ];
     differences
