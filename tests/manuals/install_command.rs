@@ -218,11 +218,17 @@ fn bundle_does_not_restore_a_token_that_may_have_been_revoked() -> Result<()> {
             &purge,
         ] {
             host.shell.run(change)?;
-            expect_refusal(
-                host,
-                "-data=keep cluster/server-1",
-                "would restore acl.tokens.initial_management",
-            )?;
+            // Without its data, the server would still join the other servers.
+            for data in ["keep", "replace"] {
+                // A purged host that discards its data is how an operator rebuilds a lost cluster.
+                if (change, data) != (purge.as_str(), "replace") {
+                    expect_refusal(
+                        host,
+                        &format!("-data={data} cluster/server-1"),
+                        "would restore acl.tokens.initial_management",
+                    )?;
+                }
+            }
         }
 
         host.shell

@@ -9,6 +9,8 @@ use std::os::unix::fs::{PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use lictor_config::{ConfigSources, DefinitionValidators, RuntimeConfig, read_pem};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 
 use super::existing_data::was_secured;
 use super::{create_replaced_dir, data_dir, failed_to};
@@ -87,16 +89,15 @@ impl Bundle {
 
     /// Returns whether `installed` configures the same member of the same cluster, for example with an older certificate.
     pub(super) fn is_same_member(&self, installed: &RuntimeConfig) -> bool {
-        let member = |config: &RuntimeConfig| {
-            let ca = read_pem(config.peer_tls.ca_file.as_ref()?).ok()?;
-            Some((
-                ca,
-                config.datacenter.clone(),
-                config.node_name.clone(),
-                config.server,
-            ))
-        };
-        member(installed).is_some_and(|installed| Some(installed) == member(&self.config))
+        self.may_be_same_member(installed) && peer_cas(installed) == peer_cas(&self.config)
+    }
+
+    /// Like [`Self::is_same_member`], but one common CA suffices. During a rotation, a host trusts the old and the new CA.
+    fn may_be_same_member(&self, installed: &RuntimeConfig) -> bool {
+        let (own, own_cas) = (&self.config, peer_cas(&self.config));
+        (&installed.datacenter, &installed.node_name, installed.server)
+            == (&own.datacenter, &own.node_name, own.server)
+            && peer_cas(installed).iter().any(|ca| own_cas.contains(ca))
     }
 
     /// Fails if the bundle has a management token that the operator may have revoked. The server would create that token again
@@ -118,7 +119,7 @@ impl Bundle {
             .filter(|installed| installed.peer_tls.ca_file.is_some() || installed.encrypt.is_some())
         {
             Some(installed) => {
-                (keeps_secured_data || self.is_same_member(installed))
+                (keeps_secured_data || self.may_be_same_member(installed))
                     && token(installed) != token(&self.config)
             }
             None => keeps_secured_data,
@@ -158,6 +159,15 @@ impl Bundle {
         }
         Ok(saved)
     }
+}
+
+/// Returns the certificates of the CAs that an agent trusts for its peers. An unreadable file has none.
+fn peer_cas(config: &RuntimeConfig) -> Vec<CertificateDer<'static>> {
+    let file = config.peer_tls.ca_file.as_ref();
+    let pem = file.and_then(|file| read_pem(file).ok()).unwrap_or_default();
+    CertificateDer::pem_slice_iter(&pem)
+        .filter_map(Result::ok)
+        .collect()
 }
 
 /// Loads the configuration files among `files`, in the order of their names, as `-config-dir` does.
