@@ -79,7 +79,9 @@ async fn sync_barrier(node: &Node, agent: &Agent, name: &str) {
         .register_service(service(json!({"Name": name})), false)
         .await
         .unwrap();
-    wait_until(node, |state| state.service("n1", name).is_some()).await;
+    // A full sync may write the marker first, and the marker's own batch then writes it again. Wait for that batch.
+    agent.wait_for_sync(None).await;
+    assert!(node.view().service("n1", name).is_some());
 }
 
 #[tokio::test]
@@ -100,6 +102,8 @@ async fn a_server_registers_itself_once() {
         (serf.status.as_str(), serf.output.as_str()),
         ("passing", "Agent alive and reachable")
     );
+    // The first anti-entropy sync runs concurrently with `register_self`, and may still have the same commands in flight.
+    sync_barrier(&node, &agent, "marker").await;
     let before = node.view().applied().0;
     agent.register_self().await.unwrap();
     assert_eq!(node.view().applied().0, before);
