@@ -223,6 +223,7 @@ impl Federation {
             membership: &membership,
             applied,
             has_leader: replica.leader().is_some() && leader_silence < LEADER_SILENCE_MAX,
+            leader_silence_ms: replica.raft_status.leader_silence_ms(replica.clock.now()),
             writes_since: replica.writes_since(),
             unreachable: &unreachable,
         };

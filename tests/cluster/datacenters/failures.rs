@@ -316,6 +316,57 @@ fn remote_read_waits_for_a_leader_only_once_although_its_agent_changes_servers()
 }
 
 #[test]
+fn remote_query_waits_for_a_leader_only_once_although_it_moves_to_a_restarted_server() -> Result<()> {
+    const MOVE_AFTER: Duration = Duration::from_secs(5);
+    federated(&[1, 4], |federation| {
+        let chosen = chosen_server(federation, federation.server(1, 0))?;
+        let others = federation.cluster(2).others(chosen);
+        for &number in &others {
+            federation.server_mut(2, number).kill()?;
+        }
+        await_response(federation.server(1, 0), "/v1/status/leader?dc=dc2", 200, "\"\"")?;
+        // Two of four servers cannot elect a leader, so the restarted one never has contact with one.
+        federation.server_mut(2, others[0]).relaunch()?;
+        await_response(federation.server(2, others[0]), "/v1/status/leader", 200, "\"\"")?;
+
+        let target = "/v1/kv/a?consistent&dc=dc2&index=1000000&wait=10m";
+        let query = Pending::send(federation.server(1, 0), "GET", target);
+        std::thread::sleep(MOVE_AFTER);
+        federation.server_mut(2, chosen).kill()?;
+
+        expect(&query.expect_within(500, 7.0, 11.0)?, 500, "No cluster leader")
+    })
+}
+
+#[test]
+fn remote_query_that_moves_to_a_partitioned_server_keeps_waiting() -> Result<()> {
+    in_namespaces(&[1, 3], Transport::Plaintext, "", |federation, _| {
+        let one = federation.server(1, 0);
+        let query = Pending::send(one, "GET", "/v1/kv/a?dc=dc2&index=1000000&wait=10m");
+        let in_use = [
+            federation.cluster(2).await_leader(&[0, 1, 2])?,
+            chosen_server(federation, one)?,
+        ];
+        let cut_off = (0..3).find(|number| !in_use.contains(number));
+        let cut_off = cut_off.context("no server is unused")?;
+        federation.cut_from_peers(2, cut_off)?;
+        // This read fails only when the server has been without a leader for as long as it holds a request.
+        Pending::send(federation.server(2, cut_off), "GET", "/v1/kv/a?consistent")
+            .expect_within(500, 6.9, 40.0)?;
+
+        let moved = Instant::now();
+        for number in federation.cluster(2).others(cut_off) {
+            federation.set_server_cut(2, number, true)?;
+        }
+
+        let (response, _) = query.join()?;
+        let took = moved.elapsed();
+        ensure!(took > Duration::from_secs(4), "the query ended after {took:?}");
+        expect(&response, 500, "No cluster leader")
+    })
+}
+
+#[test]
 fn requests_into_a_cut_are_bounded_and_leave_room_for_all_others() -> Result<()> {
     if !has_open_files(12_000) {
         return skip("needs a limit of 12,000 open files");

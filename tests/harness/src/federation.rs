@@ -236,6 +236,17 @@ impl Federation {
         )
     }
 
+    /// Drops all packets between one server and the other servers of its own datacenter.
+    pub fn cut_from_peers(&self, datacenter: usize, number: usize) -> Result<()> {
+        let servers = &self.datacenters[datacenter - 1].servers;
+        let own = servers[number].address;
+        let others = servers
+            .iter()
+            .map(|server| server.address)
+            .filter(|address| *address != own);
+        self.set_dropped(pairs(vec![own], others.collect()), true)
+    }
+
     fn set_dropped(&self, pairs: Vec<(Ipv4Addr, Ipv4Addr)>, is_dropped: bool) -> Result<()> {
         let verb = if is_dropped { "add" } else { "del" };
         let directions = pairs.into_iter().flat_map(|(a, b)| [(a, b), (b, a)]);

@@ -83,6 +83,8 @@ pub struct WanContext<'a> {
     pub applied: LogIndex,
     /// Whether this server can serve requests that need a leader.
     pub has_leader: bool,
+    /// The time since this server last had contact with a leader, in milliseconds. `None` if it has had none since its start.
+    pub leader_silence_ms: Option<u64>,
     /// A recent committed index, if the cluster deduplicates writes.
     pub writes_since: Option<LogIndex>,
     /// The Raft IDs of the members with which this server has lost contact.
@@ -302,6 +304,7 @@ impl WanDiscovery {
             description: (!is_known).then_some(DatacenterDescription { index, ..description }),
             hints: if is_known { Vec::new() } else { hints },
             has_leader: context.has_leader && !self.is_leaving,
+            leader_silence_ms: context.leader_silence_ms,
             writes_since: context.writes_since.map(|index| index.0),
             wants_description,
         }
@@ -447,6 +450,9 @@ impl WanDiscovery {
             .filter(|link| is_listed && link.cluster_id == peer.cluster_id);
         let mut is_chosen = false;
         if let Some(link) = link {
+            if let Some(silence_ms) = reply.leader_silence_ms {
+                link.record_leader_silence(Duration::from_millis(silence_ms), now);
+            }
             let is_better = link.chosen().is_none_or(|chosen| {
                 if chosen.address == address {
                     return chosen.raft_id != peer.raft_id;
@@ -486,7 +492,7 @@ impl WanDiscovery {
             return;
         }
         for link in self.links.values_mut() {
-            link.last_contact = (link.last_contact + gap).min(now);
+            link.discount_pause(gap, now);
         }
     }
 

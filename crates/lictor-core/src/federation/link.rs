@@ -65,6 +65,9 @@ pub struct DatacenterLink {
     pub writes_since: Option<LogIndex>,
     /// Whether the chosen server knows a leader.
     pub has_leader: bool,
+    /// Whether the servers that have replied have all been without a leader for 7 seconds. Open blocking queries that need a
+    /// leader then fail, even if they have only just moved to the chosen server.
+    pub is_leader_lost: bool,
     /// The error of the latest refused connection or handshake. It is cleared when a server is chosen.
     pub last_refusal: Option<String>,
     /// The Raft IDs of the servers with which the chosen one has lost contact.
@@ -74,6 +77,8 @@ pub struct DatacenterLink {
     pub(super) servers: Vec<WanServer>,
     /// The time of the latest reply, or else of this link's creation.
     pub(super) last_contact: Duration,
+    /// The time at which the leader counts as lost, unless a server reports a later contact. `None` until the first report.
+    leader_deadline: Option<Duration>,
     avoid_until: Option<Duration>,
     generation: u64,
 }
@@ -87,11 +92,13 @@ impl DatacenterLink {
             round_trip: None,
             writes_since: None,
             has_leader: false,
+            is_leader_lost: false,
             last_refusal: None,
             unreachable: Vec::new(),
             hints: Vec::new(),
             servers: row.servers.clone(),
             last_contact: now,
+            leader_deadline: None,
             avoid_until: None,
             generation,
         }
@@ -168,10 +175,24 @@ impl DatacenterLink {
         }
     }
 
+    /// Records that a server, which need not be the chosen one, has had no contact with a leader for `silence`.
+    pub(super) fn record_leader_silence(&mut self, silence: Duration, now: Duration) {
+        // The first report may come from a server that is cut off from the others. Give those time to reply.
+        let known = self.leader_deadline.unwrap_or(now + LATE_AFTER);
+        self.leader_deadline = Some(known.max(now + DOWN_AFTER.saturating_sub(silence)));
+    }
+
+    /// Does not count `gap`, for which this process was paused, as silence of the datacenter or of its leader.
+    pub(super) fn discount_pause(&mut self, gap: Duration, now: Duration) {
+        self.last_contact = (self.last_contact + gap).min(now);
+        self.leader_deadline = (self.leader_deadline).map(|deadline| (deadline + gap).min(now + DOWN_AFTER));
+    }
+
     /// Stops using the chosen server if it is silent or has left. `do_all_refuse` tells whether the latest attempt to reach
     /// each server has failed with an error, as opposed to a timeout.
     pub(super) fn update_status(&mut self, row: &DatacenterRow, do_all_refuse: bool, now: Duration) {
         self.avoid_until.take_if(|until| now >= *until);
+        self.is_leader_lost = self.leader_deadline.is_some_and(|deadline| now >= deadline);
         let silence = now.saturating_sub(self.last_contact);
         let is_silent = silence >= (SILENT_AFTER + 4 * self.round_trip.unwrap_or_default()).min(DOWN_AFTER);
         let is_present =

@@ -436,14 +436,7 @@ impl RequestContext {
             .read_options()
             .ok()
             .filter(|options| options.cursor.index > 0);
-        let mut timeout = self.time_until_deadline(blocking.map_or(Duration::ZERO, |options| options.wait));
-        // A blocking query may be sent again in the middle of an outage, because its agent has changed servers. If it comes from
-        // another datacenter, it fails together with the queries that were already waiting here. A local agent enforces that
-        // limit itself, and may still move on to a server that has a leader.
-        if self.caller.foreign().is_some() {
-            let hold = self.time_until_deadline(Duration::ZERO);
-            timeout = timeout.min(hold.max(self.api.time_until_leader_lost()));
-        }
+        let timeout = self.time_until_deadline(blocking.map_or(Duration::ZERO, |options| options.wait));
         tokio::time::timeout(timeout, read)
             .await
             .unwrap_or(Err(ReadError::NoLeader))

@@ -157,10 +157,10 @@ impl Exchange {
         let (route, parts, datacenter) = (self.route, &outgoing.parts, outgoing.datacenter.as_deref());
         let (path, query) = (parts.uri.path().as_bytes(), query_of(parts));
         let is_cached = route.is_cached(path, query);
-        // The proxy fails a read when this datacenter has no leader, unless the read is stale. A read in another
-        // datacenter does not need this datacenter's leader, so it counts as stale too.
+        // The proxy fails a read when its destination has no leader, unless the read is stale. A client agent's read in
+        // another datacenter does not need the leader of the agent's own, so it counts as stale too.
         let is_stale = is_cached
-            || datacenter.is_some()
+            || self.distant.is_some()
             || matches!(read_options::consistency(query), Ok(Consistency::Stale));
         let grace = match (datacenter, &self.pool.datacenter) {
             (None, _) => Duration::ZERO,
@@ -169,7 +169,9 @@ impl Exchange {
         };
         let mut request =
             ForwardedRequest::new(parts, requested_wait(query).map(|wait| wait + grace), is_stale);
-        request.is_for_leader = !is_stale && direct_path::is_for_leader(route, Verb::Get, query, self.class);
+        request.is_for_leader = !is_stale
+            && datacenter.is_none()
+            && direct_path::is_for_leader(route, Verb::Get, query, self.class);
         if is_stale
             && datacenter.is_none()
             && let Some(index) = self.pool.proxy.last_write()

@@ -95,14 +95,12 @@ impl Destination {
         }
     }
 
-    /// Waits until this process has had no contact with a leader for about seven seconds. Returns immediately while that is so.
+    /// Waits until the destination has had no leader for about seven seconds. Returns immediately while that is so.
     pub async fn leader_contact_lost(&self) {
         match &self.0 {
             Target::Upstream(upstream) => upstream.leader_contact_lost().await,
             Target::Leader(leader) => Box::pin(leader.contact_lost()).await,
-            // The other datacenter's server fails the request itself if it loses its leader, and `outage` reports the loss of
-            // that server. There is nothing to wait for here.
-            Target::Datacenter(_) => std::future::pending().await,
+            Target::Datacenter(datacenter) => Box::pin(datacenter.leader_contact_lost()).await,
         }
     }
 

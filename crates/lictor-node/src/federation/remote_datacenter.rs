@@ -38,6 +38,8 @@ pub struct RemoteDatacenter {
     /// The status on which requests wait; `None` once all of the datacenter's servers have left. It is separate from `link`,
     /// which changes with every heartbeat, because each change wakes all waiting requests.
     status: watch::Sender<Option<LinkStatus>>,
+    /// A copy of [`DatacenterLink::is_leader_lost`], on which requests wait.
+    is_leader_lost: watch::Sender<bool>,
     link: RwLock<Observed>,
     lookups: Semaphore,
 }
@@ -56,6 +58,7 @@ impl RemoteDatacenter {
             name: name.into(),
             federation: Arc::downgrade(federation),
             status: watch::Sender::new(Some(link.status.clone())),
+            is_leader_lost: watch::Sender::new(link.is_leader_lost),
             link: RwLock::new(Observed {
                 link: link.clone(),
                 is_logged_as_lost: false,
@@ -147,6 +150,9 @@ impl RemoteDatacenter {
             }
         }
         drop(observed);
+        self.is_leader_lost.send_if_modified(|is_lost| {
+            std::mem::replace(is_lost, link.is_leader_lost) != link.is_leader_lost
+        });
         self.status
             .send_if_modified(|status| status.replace(link.status.clone()).as_ref() != Some(&link.status));
     }
@@ -174,6 +180,12 @@ impl RemoteDatacenter {
     pub(crate) async fn changed(&self, known: RaftId) {
         self.wait_for(|status| !matches!(status, Some(LinkStatus::Up(server)) if server.raft_id == known))
             .await;
+    }
+
+    /// Waits until the datacenter has been without a leader for 7 seconds. Returns immediately while that is so.
+    pub(crate) async fn leader_contact_lost(&self) {
+        // The wait cannot fail, because `self` keeps the sender.
+        let _ = self.is_leader_lost.subscribe().wait_for(|is_lost| *is_lost).await;
     }
 
     /// Waits until a server is chosen. With `outlasts_silence`, keeps waiting through a short network partition.

@@ -297,6 +297,14 @@ impl RaftStatus {
         }
     }
 
+    /// Returns the milliseconds for which this server has been without a leader, or `None` if it has had none since its start.
+    pub(crate) fn leader_silence_ms(&self, now: MonoTime) -> Option<u64> {
+        if self.role() == Role::Leader {
+            return Some(0);
+        }
+        (self.last_contact.load(Ordering::Relaxed) != 0).then(|| self.last_contact_ms(now))
+    }
+
     /// Returns an error if there is no disk space even for essential commands, such as the leader's own.
     pub(crate) fn check_disk(&self) -> Result<(), ProposeError> {
         self.check_disk_for(|| true)

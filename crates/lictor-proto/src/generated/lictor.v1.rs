@@ -3042,6 +3042,9 @@ pub struct WanGreetingReply {
     /// True if the responder has not stored the sender's description, which the next greeting must therefore include.
     #[prost(bool, tag = "6")]
     pub wants_description: bool,
+    /// The time since the responder last had contact with a leader. Absent if it has had none since its start.
+    #[prost(uint64, optional, tag = "7")]
+    pub leader_silence_ms: ::core::option::Option<u64>,
 }
 /// Addresses of a third datacenter that the sender can reach.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

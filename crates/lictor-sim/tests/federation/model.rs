@@ -357,6 +357,7 @@ impl World {
             membership,
             applied: LogIndex(server.applied as u64),
             has_leader: cluster.has_leader && follows,
+            leader_silence_ms: (cluster.has_leader && follows).then_some(0),
             writes_since: Some(LogIndex(server.applied as u64)),
             unreachable: &unreachable,
         };
