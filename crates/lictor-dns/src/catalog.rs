@@ -250,10 +250,12 @@ impl Catalog {
     }
 
     async fn lookup_in_other_datacenter(&self, lookup: &DnsLookup) -> Result<Found, LookupError> {
-        let Some(datacenter) = self.node.datacenter(&lookup.datacenter) else {
-            // The datacenter is unknown. Wait for a stale read first, which fails on a new server that has no state
-            // yet. Such a server must not respond with NXDOMAIN for a datacenter that exists.
+        if self.node.datacenter(&lookup.datacenter).is_none() {
+            // A new or restarted server may not have its state yet. It must not respond with NXDOMAIN for a datacenter that
+            // exists.
             self.node.read(Consistency::Stale).await?;
+        }
+        let Some(datacenter) = self.node.datacenter(&lookup.datacenter) else {
             return Ok(Found::default());
         };
         let reply = datacenter.lookup(self.leaving(lookup.clone()).await).await;

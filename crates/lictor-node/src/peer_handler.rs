@@ -95,7 +95,7 @@ impl PeerHandler {
 
     /// Dispatches an RPC from or about another datacenter.
     fn on_wan_rpc(
-        subsystems: &Subsystems,
+        subsystems: &Arc<Subsystems>,
         from: &RemotePeer,
         kind: u16,
         body: Bytes,
@@ -120,10 +120,14 @@ impl PeerHandler {
                 })
             }
             (rpc_kind::WAN_WRITES_SINCE, _) => {
-                let datacenter = federation.datacenter(&String::from_utf8_lossy(&body));
+                let subsystems = Arc::clone(subsystems);
                 Box::pin(async move {
+                    let find = || subsystems.federation.datacenter(&String::from_utf8_lossy(&body));
+                    if find().is_none() {
+                        subsystems.reads.wait_for_state().await;
+                    }
                     let mut reply = WritesSinceReply::default();
-                    if let Some(datacenter) = datacenter
+                    if let Some(datacenter) = find()
                         && datacenter.wait_for_server(false).await.is_ok()
                     {
                         reply.writes_since = datacenter.writes_since().map(|index| index.0);

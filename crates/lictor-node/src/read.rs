@@ -148,6 +148,24 @@ impl Reads {
         is_ready.then_some(LINEARIZABLE)
     }
 
+    /// Returns whether this server is replaying its log after a restart, or is new and is catching up with its leader. It may
+    /// then not know all other datacenters yet.
+    pub fn is_loading_state(&self) -> bool {
+        let raft_status = &self.replica.raft_status;
+        match raft_status.stale_reads_from() {
+            Some(from) => raft_status.applied_index() < from,
+            None => self.replica.leader().is_some(),
+        }
+    }
+
+    /// Waits while [`Self::is_loading_state`], but at most for the RPC hold timeout.
+    pub async fn wait_for_state(&self) {
+        if self.is_loading_state() {
+            // After a failure, the caller makes do with the part of the state that is loaded.
+            let _ = self.read(Consistency::Stale).await;
+        }
+    }
+
     /// Returns whether a leader is known and the time since the last contact with it, without waiting.
     pub fn leader_contact(&self) -> ReadMeta {
         let raft_status = &self.replica.raft_status;

@@ -1,13 +1,15 @@
 //! Joining, the list of WAN members, and the replacement of servers and whole clusters.
 
+use std::io::Write as _;
 use std::net::TcpListener;
 
 use anyhow::{Result, ensure};
 use lictor_tests::{
-    Cli, Federation, NodeConfig, Server, ServerOptions, run_binary, wait_until, wipe_data_dir,
+    Cli, Federation, NodeConfig, Server, ServerOptions, exchange, run_binary, wait_until, wipe_data_dir,
 };
 use serde_json::json;
 
+use super::security::KEYS;
 use super::{
     NO_PATH, OPEN, Transport, UNREACHABLE, await_datacenters, await_response, await_status, expect,
     federated, in_namespaces, on_loopback, put, wan_member, with_and_without_tls,
@@ -188,6 +190,50 @@ fn restart_remembers_a_datacenter_that_is_down() -> Result<()> {
         await_status(federation.server(1, 0), "server-0.dc2", 4)?;
         federation.server_mut(2, 0).relaunch()?;
         await_response(federation.server(1, 0), "/v1/kv/a?raw&dc=dc2", 200, "1").map(drop)
+    })
+}
+
+#[test]
+fn restarted_server_knows_the_other_datacenters_from_its_first_request() -> Result<()> {
+    on_loopback(&[3, 1], |federation| {
+        let join = format!("retry_join_wan = [\"{}\"]", federation.wan_address(1, 0));
+        let hcl = format!("{OPEN}\nencrypt = \"{}\"", KEYS[0]);
+        federation.launch(1, &hcl)?;
+        federation.cluster_mut(1).await_ready()?;
+        // After the restart, the server replays these entries before the one that adds dc2.
+        for number in 0..2000 {
+            put(federation.server(1, 0), &format!("/v1/kv/{number}"), "")?;
+        }
+        federation.launch(2, &format!("{hcl}\n{join}"))?;
+        federation.await_federated()?;
+        put(federation.server(1, 0), "/v1/kv/a?dc=dc2", "1")?;
+
+        federation.server_mut(1, 0).kill()?;
+        federation.server_mut(1, 0).relaunch()?;
+
+        let node = json!({"Datacenter": "dc2", "Node": "n", "Address": "10.2.0.1"}).to_string();
+        let requests = [
+            ("GET /v1/kv/a?raw&dc=dc2", "", "1"),
+            ("GET /v1/catalog/datacenters", "", "dc2"),
+            ("GET /v1/operator/keyring", "", "dc2"),
+            ("PUT /v1/catalog/register", &*node, "true"),
+        ];
+        // The server binds its port before it opens its storage, so these requests are already waiting when it starts to serve.
+        let mut streams = Vec::new();
+        for (line, body, _) in requests {
+            let connect = || Ok(federation.server(1, 0).client().connect().ok());
+            let mut stream = wait_until("the port to be open", TIMEOUT, connect)?;
+            write!(
+                stream,
+                "{line} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}",
+                body.len()
+            )?;
+            streams.push(stream);
+        }
+        for (mut stream, (_, _, text)) in streams.into_iter().zip(requests) {
+            expect(&exchange(&mut stream, b"")?, 200, text)?;
+        }
+        Ok(())
     })
 }
 

@@ -16,7 +16,7 @@ use crate::bootstrap::await_log_line;
 use crate::mutual_tls::TestCa;
 use crate::test_peer::{FixedReply, TestPeer, identity};
 
-const KEYS: [&str; 2] = [
+pub(super) const KEYS: [&str; 2] = [
     "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=",
     "T9jncgl9mbLus+baTTa7q7nPSUrXwbDi2dhbtqir37s=",
 ];

@@ -33,6 +33,7 @@ pub(crate) const BODY_MAX_BYTES: usize = 512 * 1024;
 
 /// Handles `GET /v1/catalog/datacenters`: returns this datacenter, and then the others by round-trip time.
 pub(crate) async fn datacenters(ctx: RequestContext) -> Result<Reply, ApiError> {
+    ctx.api.node.reads().wait_for_state().await;
     let others = ctx.api.node.datacenters();
     let names = std::iter::once(&*ctx.api.node.identity().datacenter)
         .chain(others.iter().map(|other| &**other.name()));

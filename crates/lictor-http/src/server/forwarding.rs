@@ -261,7 +261,7 @@ impl Exchange {
             since: datacenter
                 .filter(|_| self.distant.is_some() && repeat == Repeat::Once)
                 .map_or(WritesSince::Destination, WritesSince::Datacenter),
-            arrived: other_datacenter::arrival(caller, &parts.headers),
+            arrived: other_datacenter::arrival(caller, &parts),
             progress: parts.extensions.remove(),
             request: if self.pool.datacenter.is_some() {
                 other_datacenter::write_request(self.api(), &parts, caller)

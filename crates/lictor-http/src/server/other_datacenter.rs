@@ -40,6 +40,10 @@ pub const X_TRANSLATE_ADDRESSES: HeaderName = HeaderName::from_static("x-consul-
 #[derive(Debug, Clone)]
 struct BufferedBody(Bytes);
 
+/// A request extension with the time at which the request arrived, if it has waited for the server's state since.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Arrived(pub(super) Instant);
+
 /// Returns the datacenter that a request is for, if that is another one.
 pub(super) fn destination(api: &ApiState, route: &Route, query: Query<'_>) -> Option<Box<str>> {
     match route.policy.datacenter {
@@ -48,6 +52,24 @@ pub(super) fn destination(api: &ApiState, route: &Route, query: Query<'_>) -> Op
         }
         Datacenter::Own | Datacenter::All => None,
     }
+}
+
+/// Returns whether this agent may have to forward requests for other datacenters.
+pub(super) fn may_forward(api: &ApiState) -> bool {
+    api.node.is_client() || api.node.reads().is_loading_state() || api.node.is_federated()
+}
+
+/// Returns whether this server is still loading its state, and the request is for datacenters that it may not know yet.
+pub(super) fn depends_on_state(api: &ApiState, uri: &Uri) -> bool {
+    let may_be_unknown = || {
+        let RouteMatch::Route(route, _) = route_table::find(uri.path().as_bytes()) else {
+            return false;
+        };
+        let query = Query::new(uri.query().unwrap_or_default().as_bytes());
+        route.policy.datacenter == Datacenter::All
+            || destination(api, route, query).is_some_and(|name| api.node.datacenter(&name).is_none())
+    };
+    api.node.reads().is_loading_state() && may_be_unknown()
 }
 
 /// Returns whether the body of a request must be read before it is known which datacenter the request is for.
@@ -60,7 +82,7 @@ pub(super) fn depends_on_body(api: &Arc<ApiState>, request: &Request<Incoming>, 
     // API clients and client agents of release 0.1.0 have not.
     *request.method() == Method::PUT
         && caller.peer().is_none_or(|peer| peer == TunnelPeer::OldAgent)
-        && (api.node.is_client() || api.node.is_federated())
+        && may_forward(api)
         && is_in_body()
         && request.body().size_hint().lower() <= catalog::BODY_MAX_BYTES as u64
 }
@@ -157,7 +179,7 @@ pub(super) async fn replace_token(api: &ApiState, caller: &Caller, parts: &mut P
 /// Prepares a read that a server forwards to another datacenter. If it came from a client agent, passes on its arrival
 /// time, the agent's name, and the ID of the agent's cached list.
 pub(super) fn add_origin(request: &mut ForwardedRequest, parts: &Parts, caller: &Caller) {
-    request.arrived = arrival(caller, &parts.headers);
+    request.arrived = arrival(caller, parts);
     diversion::name_origin(request, caller);
     // Copy the value. The original is a slice of hyper's read buffer, and would keep all of it allocated.
     let base = parts.headers.get(X_BASE).filter(|_| caller.is_agent());
@@ -181,14 +203,14 @@ pub(super) fn write_request(api: &ApiState, parts: &Parts, caller: &Caller) -> R
 }
 
 /// Returns the time at which a request arrived at the first agent.
-pub(super) fn arrival(caller: &Caller, headers: &HeaderMap) -> Instant {
+pub(super) fn arrival(caller: &Caller, parts: &Parts) -> Instant {
     let waited = caller
         .agent()
-        .and_then(|_| headers.get(X_WAITED_MS)?.to_str().ok()?.parse::<u32>().ok());
-    let now = Instant::now();
+        .and_then(|_| parts.headers.get(X_WAITED_MS)?.to_str().ok()?.parse::<u32>().ok());
+    let here = (parts.extensions.get::<Arrived>()).map_or_else(Instant::now, |arrived| arrived.0);
     waited
-        .and_then(|ms| now.checked_sub(Duration::from_millis(ms.into())))
-        .unwrap_or(now)
+        .and_then(|ms| here.checked_sub(Duration::from_millis(ms.into())))
+        .unwrap_or(here)
 }
 
 /// Returns the identity (the idempotency key) that a client agent has sent with a write, if any.

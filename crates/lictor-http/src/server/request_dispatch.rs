@@ -147,14 +147,28 @@ fn call_with_datacenter(
     caller: &Caller,
 ) -> ResponseFuture {
     if !other_datacenter::depends_on_body(&server.api, &request, caller) {
-        return call_with_logs(server, request, caller);
+        return call_with_state(server, request, caller);
     }
     let (server, caller) = (Arc::clone(server), caller.clone());
     ResponseFuture::Logged(Box::pin(async move {
         match other_datacenter::take_datacenter_from_body(&server.api, &mut request).await {
-            Ok(()) => call_with_logs(&server, request, &caller).await,
+            Ok(()) => call_with_state(&server, request, &caller).await,
             Err(error) => api_response(&server.api, error.into_reply(), HeaderMap::new()).await,
         }
+    }))
+}
+
+/// Waits for the server's state first if that may contain the request's datacenter. Otherwise a server that has just restarted
+/// would respond that there is no path to it.
+fn call_with_state(server: &Arc<Server>, mut request: Request<Incoming>, caller: &Caller) -> ResponseFuture {
+    if !other_datacenter::depends_on_state(&server.api, request.uri()) {
+        return call_with_logs(server, request, caller);
+    }
+    (request.extensions_mut()).insert(other_datacenter::Arrived(Instant::now()));
+    let (server, caller) = (Arc::clone(server), caller.clone());
+    ResponseFuture::Logged(Box::pin(async move {
+        server.api.node.reads().wait_for_state().await;
+        call_with_logs(&server, request, &caller).await
     }))
 }
 

@@ -7,8 +7,8 @@ use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::{Request, Response, StatusCode, Uri};
 use lictor_http_transport::{Caller, Service};
 
-use super::Server;
 use super::request_dispatch::{self, ResponseFuture};
+use super::{Server, other_datacenter};
 use crate::response::body::Body;
 use crate::response::json_list_encoder::CHUNK_BYTES;
 use crate::response::reply::{AclPolicyHeader, Reply};
@@ -23,7 +23,7 @@ impl Service for Server {
     }
 
     fn needs_progress(&self) -> bool {
-        self.upstream.is_some() || self.api.node.can_divert() || self.api.node.is_federated()
+        self.api.node.can_divert() || other_datacenter::may_forward(&self.api)
     }
 
     fn may_block(uri: &Uri) -> bool {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use lictor_node::{KeyringChange, KeyringResponse};
+use lictor_node::{KeyringChange, KeyringResponse, ReadError};
 use lictor_proto::go_compat;
 use lictor_proto::go_json;
 use serde::{Deserialize, Serialize};
@@ -65,6 +65,10 @@ pub(crate) async fn keyring(mut ctx: RequestContext) -> Result<Reply, ApiError> 
         return Err(ApiError::bad_request(
             "Invalid use of local-only: local-only can only be set for list requests",
         ));
+    }
+    // The change would miss the members and datacenters that this server has not loaded yet.
+    if ctx.api.node.reads().is_loading_state() {
+        return Err(ReadError::NoLeader.into());
     }
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let key = key_from_body(&body).map_err(|cause| ApiError::decode(&cause))?;
