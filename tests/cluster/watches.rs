@@ -7,7 +7,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use lictor_tests::{Cluster, Response, Server, ServerOptions, binary, skip, wait_until, wipe_data_dir};
+use lictor_tests::{
+    Cluster, Network, Response, Server, ServerOptions, binary, skip, wait_until, wipe_data_dir,
+};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -613,6 +615,35 @@ fn stream_that_a_lagging_follower_has_forwarded_ends_when_the_leader_changes() -
 #[test]
 fn stream_that_a_lagging_follower_has_forwarded_ends_when_that_follower_leads() -> Result<()> {
     expect_forwarded_stream_to_end_under_another_leader(1)
+}
+
+/// The stream stays at the leader after the follower has caught up, on a connection that carries nothing else.
+#[test]
+#[ignore = "needs root to create network namespaces"]
+fn stream_that_a_lagging_follower_has_forwarded_ends_soon_after_its_connection_vanishes() -> Result<()> {
+    let Some(network) = Network::new(3)? else {
+        return skip("needs root to create network namespaces");
+    };
+    with_stallable_disks(network.cluster(3)?, |shim, cluster| {
+        let leader = cluster.await_leader(&SERVERS)?;
+        let stalled = cluster.others(leader)[0];
+        shim.set(&stalled.to_string(), true)?;
+        put(cluster.server(leader), "k", "new")?;
+        let mut events = Events::open(cluster.server(stalled), "/v1/kv/k", "")?;
+        events.event_with("bmV3")?;
+        shim.set(&stalled.to_string(), false)?;
+        cluster.await_convergence(&SERVERS)?;
+
+        let mut flows = network.flows(stalled)?;
+        flows.retain(|flow| flow.peer.ip() == cluster.server(leader).http_addr().ip());
+        network.flow_rules("add", &flows)?;
+        let vanished = Instant::now();
+
+        events.event_with("event: error")?;
+        let took = vanished.elapsed();
+        ensure!(took < Duration::from_secs(5), "the stream ended after {took:?}");
+        Ok(())
+    })
 }
 
 /// A server serves a stale stream from its own state. If the stream stayed open while that server's disk is stalled,

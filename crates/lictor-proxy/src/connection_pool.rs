@@ -51,9 +51,12 @@ const BORROW_FOR: Duration = Duration::from_secs(5);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// Ping interval for a server that the agent has left. Such a server has probably failed, but its requests
 /// are abandoned only once a ping confirms that.
-const FORMER_SERVER_PING_INTERVAL: Duration = Duration::from_millis(500);
-/// Ping timeout for a server that the agent has left.
-const FORMER_SERVER_PING_TIMEOUT: Duration = Duration::from_secs(2);
+///
+/// A server also uses it for its leader. The queries that it has forwarded while it lagged keep waiting there after it has
+/// caught up. If their connection vanishes, they must not stay silent while this server already serves newer data.
+const SHORT_PING_INTERVAL: Duration = Duration::from_millis(500);
+/// The ping timeout that goes with [`SHORT_PING_INTERVAL`].
+const SHORT_PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A class of forwarded requests with similar size and duration. Each class has its own connections to the
 /// server, so that small requests do not wait behind large or blocking ones.
@@ -501,16 +504,18 @@ async fn ping_failure(
     let Some(mut pings) = pings else {
         return std::future::pending().await;
     };
-    // Sleeps for `PING_INTERVAL`, but for at most `shorter` once the agent has left the server.
+    // Sleeps for `PING_INTERVAL`, but for at most `shorter` at a server's leader, or once the agent has left the server.
     let sleep = |shorter| {
         tokio::time::timeout(PING_INTERVAL, async move {
-            destination.changed(server).await;
+            if !destination.is_own_leader() {
+                destination.changed(server).await;
+            }
             tokio::time::sleep(shorter).await;
         })
     };
     loop {
         // Both results mean that the time has passed.
-        let _ = sleep(FORMER_SERVER_PING_INTERVAL).await;
+        let _ = sleep(SHORT_PING_INTERVAL).await;
         if in_use.open() == 0 {
             continue;
         }
@@ -519,7 +524,7 @@ async fn ping_failure(
             pong = pings.ping(Ping::opaque()) => if pong.is_err() {
                 return;
             },
-            _ = sleep(FORMER_SERVER_PING_TIMEOUT) => return,
+            _ = sleep(SHORT_PING_TIMEOUT) => return,
         }
     }
 }

@@ -57,6 +57,11 @@ impl Destination {
         matches!(self.0, Target::Datacenter(_))
     }
 
+    /// Returns whether this process is a server that forwards to its leader.
+    pub fn is_own_leader(&self) -> bool {
+        matches!(self.0, Target::Leader(_))
+    }
+
     /// Waits until it is known whether another datacenter is reachable, and returns the error for the client if it is not. A
     /// blocking query (`is_blocking`) keeps waiting through a short network partition. Returns `None` within this datacenter.
     pub async fn outage(&self, is_blocking: bool) -> Option<String> {
