@@ -5,8 +5,8 @@ use lictor_tests::{Cli, Federation, Response, Server, run_binary, wait_until, wi
 use serde_json::{Value, json};
 
 use super::{
-    MANAGEMENT, NOT_REPLICATED, admin, await_cause, await_replication, await_write, create_token, grant,
-    launch_secondary, primary_hcl, replicated, restart, secondary_hcl, send, start, write_key,
+    MANAGEMENT, NOT_REPLICATED, Token, admin, await_cause, await_replication, await_write, create_token,
+    grant, launch_secondary, primary_hcl, replicated, restart, secondary_hcl, send, start, write_key,
 };
 use crate::datacenters::{expect, on_loopback};
 use crate::mutual_tls::TestCa;
@@ -214,16 +214,26 @@ fn write_global_objects_at_a_misconfigured_follower(federation: &mut Federation)
         || admin(stray, "GET /v1/agent/self", &Value::Null).map(|info| info["Stats"]["raft"]["term"].clone());
     let first_term = term()?;
     let is_follower = cluster.await_leader(&[0, 1, 2])? != follower;
-    let deletion = format!("DELETE /v1/acl/token/{}", token.accessor);
+    let deletion = format!("DELETE /v1/acl/token/{}?noforward", token.accessor);
     let responses = [
-        send(stray, MANAGEMENT, "PUT /v1/acl/token", &json!({}))?,
+        send(stray, MANAGEMENT, "PUT /v1/acl/token?noforward", &json!({}))?,
         send(stray, MANAGEMENT, &deletion, &json!({}))?,
     ];
+    // A server that still lags after its restart forwards this request to the leader, which passes it to the primary.
+    let forwardable = send(stray, MANAGEMENT, "PUT /v1/acl/token", &json!({}))?;
     if !is_follower || term()? != first_term {
         return Ok(false);
     }
+    let refusal = "only in the primary datacenter dc1";
     for response in &responses {
-        expect(response, 500, "only in the primary datacenter dc1")?;
+        expect(response, 500, refusal)?;
+    }
+    if forwardable.status == 200 {
+        let created = Token::from_json(&forwardable.json()?)?;
+        let read = format!("GET /v1/acl/token/{}", created.accessor);
+        admin(federation.server(1, 0), &read, &Value::Null)?;
+    } else {
+        expect(&forwardable, 500, refusal)?;
     }
     Ok(true)
 }
