@@ -12,7 +12,7 @@ import uuid
 from urllib.parse import quote
 
 from loopback_agents import HTTP_PORT, REQUEST_TIMEOUT_SECS
-from steps import Failure, expect, run
+from steps import Failure, expect, run, wait_until
 
 DNS_PORT, DNS_TYPE_SRV = 8600, 33
 HISTORY_PREFIX = "history/"
@@ -75,6 +75,10 @@ class Round:
             query = struct.pack("!6H", 1, 0x100, 1, 0, 0, 0) + labels + struct.pack("!2H", DNS_TYPE_SRV, 1)
             dns.sendto(query, (address or self.agent.address, DNS_PORT))
             return struct.unpack("!4H", dns.recv(4096)[:8])[3]
+
+    def wait_for_answers(self, what, count, name, address=None):
+        """DNS queries are stale reads, so a follower can answer before it has applied a write of this round."""
+        wait_until(f"DNS has {count} answers for {what}", lambda: self.resolve(name, address) == count)
 
 
 def expect_true(what, response):
@@ -157,8 +161,8 @@ def catalog(r):
     expect("filtered instances", len(r.api.get(f"health/service/{r.label}?filter={condition}").json()), 1)
     query = r.api.request("POST", "query", {"Name": f"q{r.label}", "Service": {"Service": r.label}}).json()["ID"]
     r.api.get(f"query/{query}/execute?limit=1")
-    expect("DNS answers for a tag", r.resolve(f"{r.label}.{r.label}.service.consul", r.proxy.address), 1)
-    expect("DNS answers for a prepared query", r.resolve(f"q{r.label}.query.consul"), 1)
+    r.wait_for_answers("a tag", 1, f"{r.label}.{r.label}.service.consul", r.proxy.address)
+    r.wait_for_answers("a prepared query", 1, f"q{r.label}.query.consul")
     r.api.delete(f"query/{query}")
     r.api.put("catalog/deregister", {"Node": r.label})
 
@@ -227,7 +231,7 @@ def unknown_names(r):
         client.request(r.label.upper(), f"kv/{r.key}?{r.name}", statuses=(405,))
         client.get(f"kv/{r.key}?dc={r.label}", statuses=(500,))
     name = ("{}.service.consul", "{}.node.consul", "{}.query.consul", "web.service.{}.consul", "{}.example")[r.number % 5]
-    expect("DNS answers for an unknown name", r.resolve(name.format(r.label)), 0)
+    r.wait_for_answers("an unknown name", 0, name.format(r.label))
 
 
 def other_datacenter(r):
